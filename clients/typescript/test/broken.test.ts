@@ -17,7 +17,7 @@ after(async () => {
   await service?.stop();
 });
 
-test("a signal that was kept says that the lock is lost at once after the process was held up for longer than its lease", async () => {
+test("a saved signal aborts after a stall", async () => {
   await using lock = await client.lock("held-up", { lease: 1_500 });
   const { signal } = lock;
   const heard: unknown[] = [];
@@ -32,7 +32,7 @@ test("a signal that was kept says that the lock is lost at once after the proces
   lock.leave();
 });
 
-test("a signal that is asked to throw first of all does so after the process was held up", async () => {
+test("throwIfAborted throws after a stall", async () => {
   const lock = await client.lock("held-up-and-thrown", { lease: 1_500 });
   const { signal } = lock;
   signal.throwIfAborted();

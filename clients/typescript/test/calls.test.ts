@@ -10,10 +10,10 @@ import { Backoff, RetryBudget } from "../src/transport/rpc-client.js";
 import { DeadlineTimer, fromWire, now, sleep, toWire } from "../src/util/time.js";
 import { errorOf, stall, until } from "./support.js";
 
-describe("the pauses between tries", () => {
+describe("retry backoff", () => {
   const unreachable = new ClaimlockError("UNAVAILABLE", "connection refused");
 
-  it("grow up to a bound and are never shorter than asked for", () => {
+  it("grows within its bounds", () => {
     const pauses = new Backoff();
     for (let repeat = 0; repeat < 40; repeat += 1) {
       const pause = pauses.next(500, Number.POSITIVE_INFINITY, 2000);
@@ -22,7 +22,7 @@ describe("the pauses between tries", () => {
     }
   });
 
-  it("go on for as long as a call has time and no longer", () => {
+  it("stops at the deadline", () => {
     const pauses = new Backoff();
     let left = 10_000;
     for (let pause = pauses.next(undefined, left, 2000); pause !== undefined; ) {
@@ -34,7 +34,7 @@ describe("the pauses between tries", () => {
     assert.equal(pauses.next(5000, 5000, 2000), undefined);
   });
 
-  /** How long a service that is away is tried, where each try lasts so long. */
+  /** How long an unavailable server is retried if each attempt takes `lasting` ms. */
   const triedFor = (waits: number, lasting: number, failure = unreachable) => {
     const tries = new RetryBudget(10_000, waits + 10_000, waits > 0, 0);
     for (let at = 0; ; ) {
@@ -48,7 +48,7 @@ describe("the pauses between tries", () => {
     }
   };
 
-  it("end with the call's time where the service is away, however long it would wait", () => {
+  it("ignores wait if unreachable", () => {
     for (const waits of [0, 3_600_000]) {
       for (const lasting of [1, 1000, 4600]) {
         const tried = triedFor(waits, lasting);
@@ -57,7 +57,7 @@ describe("the pauses between tries", () => {
     }
   });
 
-  it("go on for a call that waits for as long as the service is heard of", () => {
+  it("honours wait if reachable", () => {
     assert.equal(triedFor(0, 60_000), 60_000);
     assert(triedFor(600_000, 60_000) > 600_000);
     for (const retryAfter of [undefined, 100, 15_000]) {
@@ -67,12 +67,12 @@ describe("the pauses between tries", () => {
     }
   });
 
-  it("do not mistake a slow connect for a wait", () => {
+  it("treats a slow connect as an outage", () => {
     const slow = new ClaimlockError("UNAVAILABLE", "no route", { cause: new NotConnected("timed out") });
     assert(triedFor(600_000, 7000, slow) < 15_000);
   });
 
-  it("of a waiter are over while its place is kept", () => {
+  it("keeps a waiter's queue position", () => {
     const tries = new RetryBudget(1e9, 1e9, true, 0);
     for (let repeat = 0; repeat < 40; repeat += 1) {
       const pause = tries.pause(0, 0, new ClaimlockError("UNAVAILABLE", "busy", { retryAfter: 100 }));
@@ -81,8 +81,8 @@ describe("the pauses between tries", () => {
   });
 });
 
-describe("a failure", () => {
-  it("for a quota says that nothing happened only where the service said so", () => {
+describe("failures", () => {
+  it("nothingHappened needs a quota reason", () => {
     const details = [{ desc: ErrorInfoSchema, value: { reason: "QUOTA_EXCEEDED", domain: "claimlock" } }];
     const heard = { "grpc-status": "8" };
     const told = [
@@ -98,7 +98,7 @@ describe("a failure", () => {
     );
   });
 
-  it("of a stream may end its leases, but not where that is for its credential", () => {
+  it("stream auth errors keep leases", () => {
     const broken = new ClaimlockError("UNAVAILABLE", "it broke");
     const refused = new ClaimlockError("UNAUTHENTICATED", "who are you", { reason: "CREDENTIAL_INVALID" });
     for (const state of ["opening", "opened", "active"] as const) {
@@ -111,7 +111,7 @@ describe("a failure", () => {
 });
 
 describe("time", () => {
-  it("is the same on the wire and here", () => {
+  it("round-trips durations", () => {
     for (const milliseconds of [0, 1, 1500, 86_400_000, 0.5, 1999.999]) {
       assert(Math.abs(fromWire(toWire(milliseconds, "lease")) - milliseconds) < 1e-6);
     }
@@ -119,7 +119,7 @@ describe("time", () => {
     assert.equal(fromWire({ $typeName: "google.protobuf.Duration", seconds: -1n, nanos: 0 }), 0);
   });
 
-  it("does not run out early, nor at once where it is long", async () => {
+  it("timers never fire early", async () => {
     const since = now();
     await sleep(50.4);
     assert(now() - since >= 50.4);
@@ -133,11 +133,11 @@ describe("time", () => {
     assert.equal(rang, false);
   });
 
-  it("is waited for a little longer where this process was held up, if that is asked for", async () => {
+  it("allows a grace period after a stall", async () => {
     const rang: string[] = [];
     const strict = new DeadlineTimer({ keepsAlive: true }, () => rang.push("strict"));
     const patient = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => rang.push("patient"));
-    // What is read once this process goes on, as an answer is that came while it was held up.
+    // Simulates a response that arrives during the stall and is read after it.
     setTimeout(() => setImmediate(() => rang.push("what came meanwhile")), 30);
     patient.set(now() + 20);
     strict.set(now() + 20);
@@ -146,7 +146,7 @@ describe("time", () => {
     assert.deepEqual(rang, ["strict", "what came meanwhile", "patient"]);
   });
 
-  it("is not waited for where the caller gives up", async () => {
+  it("sleep is cancellable", async () => {
     const giveUp = new AbortController();
     const waiting = errorOf(sleep(60_000, giveUp.signal));
     giveUp.abort();
@@ -155,7 +155,7 @@ describe("time", () => {
 });
 
 describe("downstream keys", () => {
-  it("are the same in all clients", () => {
+  it("match across clients", () => {
     const vectors = [
       ["", "", "43419f9ed987f5b9909d09ac6e4526033cb426a2956d22173958a8eed84acae1"],
       ["acme", "user-7", "71e4b799932097f7c3bc79e01ca4c235cd32fc8ea7d6cd406ddeb584e0da3bcb"],

@@ -36,13 +36,13 @@ describe("claims", () => {
     return attempt.claim;
   };
 
-  it("does work once and replays its value", async () => {
+  it("runs once and replays", async () => {
     const key = unique("key");
     let runs = 0;
     const work = () => ({ order: ++runs, at: new Date(0), nothing: undefined });
     const first = await client.idempotent({ key, json: { amount: 100 } }, work);
     const second = await client.idempotent({ key, json: { amount: 100 } }, work);
-    // What JSON makes of it, for both.
+    // Both callers receive the JSON round trip of the value.
     const value = { order: 1, at: "1970-01-01T00:00:00.000Z" };
     assert.deepEqual(first, { value, replayed: false });
     assert.deepEqual(second, { value, replayed: true });
@@ -61,7 +61,7 @@ describe("claims", () => {
       ]),
     ],
   ] as const) {
-    it(`replays ${what} as it was`, async () => {
+    it(`replays ${what}`, async () => {
       const key = unique("key");
       const first = await client.idempotent<unknown>({ key }, () => value);
       const second = await client.idempotent<unknown>({ key }, () => assert.fail("it is done"));
@@ -76,7 +76,7 @@ describe("claims", () => {
     });
   }
 
-  it("stores a reference in place of a result, and makes the result anew of it", async () => {
+  it("stores and restores a reference", async () => {
     const key = unique("key");
     const people = new Map([[7, { name: "Anna", born: new Date(0) }]]);
     const find = (id: number) => people.get(id) ?? assert.fail(`${id}`);
@@ -90,7 +90,7 @@ describe("claims", () => {
     assert.equal(stored.response?.text(), "7");
   });
 
-  it("has work count as done for which no reference could be made", async () => {
+  it("completes if storeAs fails", async () => {
     const key = unique("key");
     const bug = new Error("a bug");
     const reference = { storeAs: () => Promise.reject(bug), restore: () => 1 };
@@ -100,10 +100,10 @@ describe("claims", () => {
   });
 
   for (const [what, failure] of [
-    ["a service could not be asked", new ClaimlockError("UNAVAILABLE", "no answer")],
-    ["a lock was lost", new LeaseLost("TAKEN_OVER", "a lock of its own")],
+    ["a call fails", new ClaimlockError("UNAVAILABLE", "no answer")],
+    ["a lock is lost", new LeaseLost("TAKEN_OVER", "a lock of its own")],
   ] as const) {
-    it(`neither does work again nor keeps its claim where ${what} while its reference was made`, async () => {
+    it(`completes if ${what} during storeAs`, async () => {
       const request = { key: unique("key"), lease: 2_000 };
       const reference = { storeAs: () => Promise.reject(failure), restore: () => 1 };
       const error = await errorOf(client.idempotent(request, () => 1, reference));
@@ -114,7 +114,7 @@ describe("claims", () => {
     });
   }
 
-  it("says that work may have been done twice whose claim was lost while its reference was made", async () => {
+  it("reports a loss during storeAs", async () => {
     const request = { key: unique("key"), token: unique("token-of-this-claim") };
     const storeAs = async () => {
       await client.abandon({ key: request.key, claimToken: request.token, effect: proto.AbandonEffect.NONE });
@@ -125,7 +125,7 @@ describe("claims", () => {
     assert.deepEqual([error.afterWork, error.result, error.reason], [true, 1, "RELEASED"]);
   });
 
-  it("lets the next attempt do work that failed, told whether the first may have had an effect", async () => {
+  it("a retry sees the earlier effect", async () => {
     const key = unique("key");
     const failed = new Error("a bug");
     assert.equal(await errorOf(client.idempotent({ key }, () => Promise.reject(failed))), failed);
@@ -142,7 +142,7 @@ describe("claims", () => {
     assert.equal(value, false);
   });
 
-  it("does not free the outer claim when nested work had no effect", async () => {
+  it("nested NoEffect keeps the claim", async () => {
     const outer = { key: unique("key"), onLeaseOver: "markUncertain" } as const;
     const inner = { ...outer, key: unique("key") };
     await errorOf(client.idempotent(outer, () => client.idempotent(inner, () => Promise.reject(new NoEffect("no")))));
@@ -150,11 +150,11 @@ describe("claims", () => {
     assert((await errorOf(client.idempotent(outer, () => 1))) instanceof Uncertain);
   });
 
-  it("says that work was done when its result cannot be stored as somebody else has the claim", async () => {
+  it("reports finished work after a takeover", async () => {
     const key = unique("key");
     const error = await errorOf(
       client.idempotent({ key, lease: 30_000 }, async (claim) => {
-        // An operator's act, or a lease that ended, looks the same from here.
+        // To the client, this looks like an operator action or an expired lease.
         await client.abandon({ key, claimToken: claim.token, effect: proto.AbandonEffect.NONE });
         return 1;
       }),
@@ -163,7 +163,7 @@ describe("claims", () => {
     assert.deepEqual([error.afterWork, error.result, error.reason], [true, 1, "RELEASED"]);
   });
 
-  it("has a result that is too large count as done, though it cannot be replayed", async () => {
+  it("completes an oversized result", async () => {
     const key = unique("key");
     const big = "x".repeat(2 << 20);
     const error = await errorOf(client.idempotent({ key }, () => big));
@@ -173,14 +173,14 @@ describe("claims", () => {
     assert((await errorOf(client.idempotent({ key }, () => 2))) instanceof ResponseGone);
   });
 
-  it("has a result that JSON has no form for count as done", async () => {
+  it("completes a non-JSON result", async () => {
     const key = unique("key");
     const error = await errorOf(client.idempotent({ key }, () => Symbol()));
     assert(error instanceof NotStored);
     assert((await errorOf(client.idempotent({ key }, () => 2))) instanceof ResponseGone);
   });
 
-  it("gives the claim up where the caller gave up before the work, and tells work that was started", async () => {
+  it("cancels before or during the work", async () => {
     const key = unique("key");
     const gone = AbortSignal.abort(new Error("hung up"));
     const error = await errorOf(client.idempotent({ key, signal: gone }, () => assert.fail("nobody wants it")));
@@ -194,12 +194,12 @@ describe("claims", () => {
       throw await fired(claim.signal);
     });
     assert.equal((await errorOf(working)).message, "hung up");
-    // It was given up, in the background.
+    // The claim was abandoned in the background.
     const { value } = await client.idempotent({ key, wait: 10_000 }, (claim) => claim.takenOver);
     assert.equal(value, true);
   });
 
-  it("stores what work came to that did not heed that its caller gave up", async () => {
+  it("stores a result despite an abort", async () => {
     const key = unique("key");
     const giveUp = new AbortController();
     const done = await client.idempotent({ key, signal: giveUp.signal }, () => {
@@ -210,7 +210,7 @@ describe("claims", () => {
     assert((await client.idempotent({ key }, () => 2)).replayed);
   });
 
-  it("abandons a claim at the end of a block that did not settle it", async () => {
+  it("abandons an unsettled claim", async () => {
     const key = unique("key");
     {
       await using claim = await claimed(key);
@@ -222,7 +222,7 @@ describe("claims", () => {
     assert((await errorOf(client.idempotent({ key }, () => 1))) instanceof ResponseGone);
   });
 
-  it("takes a token of the caller, and fixed ones for tests", async () => {
+  it("accepts custom and fixed tokens", async () => {
     const key = unique("key");
     using tokens = fixedTokens("claims-test");
     const claim = await claimed(key);
@@ -236,7 +236,7 @@ describe("claims", () => {
     assert.equal(spent.loss.reason, "RELEASED");
   });
 
-  it("says of a request that is not taken what is wrong with it", async () => {
+  it("explains an invalid request", async () => {
     const bad = await errorOf(client.begin({ key: "line\nbreak" }));
     assert(bad instanceof ClaimlockError);
     assert.deepEqual([bad.kind, bad.reason, bad.fields[0]?.field], ["INVALID", "INVALID_FIELD", "key"]);

@@ -42,7 +42,7 @@ function mockDns(context: TestContext, addresses: string[]): void {
 }
 
 describe("connections", () => {
-  it("start at a random address, take turns, and follow DNS changes", async (context) => {
+  it("rotate addresses and follow DNS", async (context) => {
     const used: string[] = [];
     let port = 0;
     for (const address of ["127.0.0.1", "127.0.0.2", "127.0.0.3"]) {
@@ -76,7 +76,7 @@ describe("connections", () => {
     assert.equal(used.at(-1), "127.0.0.3");
   });
 
-  it("do not wait for a stalled DNS lookup if another endpoint works", async (context) => {
+  it("bypass a stalled DNS lookup", async (context) => {
     const port = await listen(context, http2.createServer(), "127.0.0.1");
     const { lookup } = dns;
     context.mock.method(dns, "lookup", (host: string, options: object, done: () => void) => {
@@ -119,7 +119,7 @@ describe("connections", () => {
     assert.equal(calls, 1);
   });
 
-  it("keep an endOnClose lock if its stream drains and the next one fails to open", async (context) => {
+  it("keep endOnClose if reopening fails", async (context) => {
     const granted = { lockToken: "token", leaseLeft: { seconds: 6n } };
     const streams: http2.Http2ServerResponse[] = [];
     const claimlock = connectNodeAdapter({

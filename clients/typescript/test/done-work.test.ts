@@ -5,9 +5,9 @@ import { Claimlock, ClaimlockError, LeaseLost, StoredResponse } from "../src/ind
 import { fixedTokens, TestProxy, type TestServer } from "../src/testing.js";
 import { errorOf, fired, pause, service, unique, until } from "./support.js";
 
-describe("work that is done, or was not begun", () => {
+describe("interrupted claims and locks", () => {
   let running: TestServer;
-  /** By a way that works. */
+  /** A client that bypasses the proxy. */
   let direct: Claimlock;
 
   before(async () => {
@@ -36,10 +36,10 @@ describe("work that is done, or was not begun", () => {
   };
 
   for (const [what, giveUp] of [
-    ["its caller gave up", () => ({ signal: AbortSignal.timeout(300) })],
-    ["its time was up", () => ({ timeout: 300 })],
+    ["aborted", () => ({ signal: AbortSignal.timeout(300) })],
+    ["timed out", () => ({ timeout: 300 })],
   ] as const) {
-    it(`is not done again where ${what} while its result was being stored`, async () => {
+    it(`runs once if ${what} during Complete`, async () => {
       await using proxy = await TestProxy.start(running.endpoint);
       await using client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
       const key = unique("key");
@@ -55,7 +55,7 @@ describe("work that is done, or was not begun", () => {
     });
   }
 
-  it("is stored before its client is closed, though that could not be done at first", async () => {
+  it("close retries a failed Complete", async () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
     const key = unique("key");
@@ -68,7 +68,7 @@ describe("work that is done, or was not begun", () => {
     assert(await isReplayed(key));
   });
 
-  it("is stored before its client is closed, where that is under way", async () => {
+  it("close awaits a running Complete", async () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
     const key = unique("key");
@@ -81,7 +81,7 @@ describe("work that is done, or was not begun", () => {
     assert(await isReplayed(key));
   });
 
-  it("does not keep its key or lock where the service is away as what is left of the lease is asked for", async () => {
+  it("a failed lease refresh rolls back", async () => {
     await using relay = await Relay.start(running.endpoint);
     const client = new Claimlock({ endpoint: relay.endpoint, callTimeout: 30_000 });
     await (await client.tryLock(unique("resource")))?.release();
@@ -89,7 +89,7 @@ describe("work that is done, or was not begun", () => {
     const key = unique("key");
     const resource = unique("resource");
     relay.hold();
-    // Heard of when a third of the lease is over.
+    // The grants arrive after a third of the lease has elapsed.
     const claiming = errorOf(client.begin({ key, lease: 3000, onLeaseOver: "markUncertain", timeout: 4000 }));
     const locking = errorOf(client.tryLock(resource, { lease: 3000, lockDelay: 60_000, timeout: 4000 }));
     await until("they are granted", async () => {
@@ -111,7 +111,7 @@ describe("work that is done, or was not begun", () => {
     assert(await direct.tryLock(resource));
   });
 
-  it("tells all who work under a claim that it is given up, before somebody else can have it", async () => {
+  it("abandon aborts the signal first", async () => {
     const key = unique("key");
     const claim = await claimed(direct, { key });
     const { signal } = claim;
@@ -124,14 +124,14 @@ describe("work that is done, or was not begun", () => {
     let other: Promise<unknown> | undefined;
     const failing = direct.idempotent({ key }, ({ signal }) => {
       other = fired(signal);
-      // As Promise.all does: the others of its parts go on.
+      // As with Promise.all, the other parts keep running.
       throw new Error("one part of it failed");
     });
     assert.match((await errorOf(failing)).message, /one part/);
     assert((await other) instanceof LeaseLost);
   });
 
-  it("leaves the delay of a lock standing that was lost in the middle of a block", async () => {
+  it("a lost lock keeps its delay", async () => {
     await using proxy = await TestProxy.start(running.endpoint);
     await using client = new Claimlock({ endpoint: proxy.endpoint });
     const resource = unique("resource");
@@ -147,7 +147,7 @@ describe("work that is done, or was not begun", () => {
   });
 });
 
-/** An HTTP/2 frame by which a proxy says that it is about to end: what is in flight goes on, and nothing more is taken. */
+/** An HTTP/2 GOAWAY frame: calls in flight continue, and new ones are refused. */
 const GO_AWAY = Buffer.from("0000080700000000007fffffff00000000", "hex");
 
 /** A proxy that is replaced by another, as in a deployment. */
@@ -178,7 +178,7 @@ class Relay implements AsyncDisposable {
     this.#isHolding = true;
   }
 
-  /** Passes on the replies that were held, as its last. */
+  /** Forwards the held replies and shuts down. */
   goAway(): void {
     this.#isHolding = false;
     this.#server.close();

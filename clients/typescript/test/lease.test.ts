@@ -25,7 +25,7 @@ async function isLostWithin(lease: LeaseRenewer, milliseconds: number): Promise<
   return await Promise.race([fired(lease.signal).then(() => true), pause(milliseconds).then(() => false)]);
 }
 
-describe("a lease that is kept alive", () => {
+describe("lease renewal", () => {
   // A virtual clock that advances on every turn of the event loop.
   let ticking: NodeJS.Immediate;
   beforeEach(() => {
@@ -44,7 +44,7 @@ describe("a lease that is kept alive", () => {
     syncBuiltinESMExports();
   });
 
-  it("counts from when its renewal was sent, however late that was answered", async () => {
+  it("counts from the send time", async () => {
     let sent = 0;
     const lease = kept(async () => {
       if (sent !== 0) {
@@ -59,7 +59,7 @@ describe("a lease that is kept alive", () => {
     assert(after >= LEASE - 1, `lost after ${after} ms`);
   });
 
-  it("never gets shorter by a renewal", async () => {
+  it("never shortens the lease", async () => {
     const granted = now();
     let renewals = 0;
     const lease = kept(async () => {
@@ -70,7 +70,7 @@ describe("a lease that is kept alive", () => {
     assert(now() - granted >= LEASE - 1);
   });
 
-  it("is lengthened by no failure, whatever it is", async () => {
+  it("does not extend on failure", async () => {
     const failures = [
       () => Promise.resolve(new ClaimlockError("UNAVAILABLE", "away")),
       () => Promise.reject(new Error("a bug")),
@@ -84,7 +84,7 @@ describe("a lease that is kept alive", () => {
     );
   });
 
-  it("comes back after its time where it goes on, and is renewed no more where it does not", async () => {
+  it("resumes after expiry only if allowed", async () => {
     for (const goesOn of [true, false]) {
       const renewals: number[] = [];
       const lease = kept(
@@ -107,7 +107,7 @@ describe("a lease that is kept alive", () => {
     }
   });
 
-  it("that may have ended with its stream is not lengthened by what was sent before that", async () => {
+  it("ignores renewals from before a break", async () => {
     let answer: (() => void) | undefined;
     const lease = kept(
       () =>
@@ -121,7 +121,7 @@ describe("a lease that is kept alive", () => {
     assert(await isLostWithin(lease, 500 + TICK));
   });
 
-  it("tells nothing once it is stopped", async () => {
+  it("reports nothing after stop", async () => {
     const lease = kept(async () => new LeaseLost("TAKEN_OVER", "gone"), { renewImmediately: false });
     lease.stop();
     lease.lose(new LeaseLost("FORCED", "gone"));

@@ -64,7 +64,7 @@ test("middleware is shed at once", async (t) => {
   assert.deepEqual([response.status, queued.callCount()], [503, 0]);
 });
 
-test("a burst on a new client shares a connection", async (t) => {
+test("a first burst shares a connection", async (t) => {
   const { endpoint, server } = await stub(t);
   let sessions = 0;
   server.on("session", () => sessions++);

@@ -26,7 +26,7 @@ describe("locks", () => {
     return lock;
   };
 
-  it("locks up to 64 resources with any names", async () => {
+  it("locks up to 64 resources", async () => {
     const names = Object.freeze(["__proto__", ...Array.from({ length: 63 }, () => unique("member"))]);
     await assert.rejects(client.lockAll([...names, "extra"]), { kind: "INVALID" });
     await assert.rejects(client.lockAll("abc" as never), { kind: "INVALID" });
@@ -36,7 +36,7 @@ describe("locks", () => {
     await assert.rejects(client.lockAll(names, { wait: 0 }), { resource: "__proto__", message: /is held;/ });
   });
 
-  it("signals the end of a term, and reports only the work's own error at close", async () => {
+  it("term end and errors at close", async () => {
     const closing = new Claimlock({ endpoint: running.endpoint });
     assert((await closing.lead(unique("term"), ({ signal }) => signal)).aborted);
     const errors: unknown[] = [];
@@ -59,7 +59,7 @@ describe("locks", () => {
     await other.withLockAll([..."abcdef"], { wait: 10_000 }, () => {});
   });
 
-  it("ends an endOnClose lock at close only if its work stops", async () => {
+  it("endOnClose waits for work to stop", async () => {
     const closing = new Claimlock({ endpoint: running.endpoint });
     const start = (name: string, work: (signal: AbortSignal) => unknown) =>
       new Promise<void>((started) => {
@@ -74,7 +74,7 @@ describe("locks", () => {
     assert.equal(await other.tryLock("continues"), undefined);
   });
 
-  it("waits for a lock for as long as it takes where no wait is set", async () => {
+  it("waits indefinitely by default", async () => {
     const resource = unique("resource");
     const first = await acquired(resource);
     const waiting = [other.lock(resource), other.withLock(resource, {}, () => undefined)];
@@ -84,7 +84,7 @@ describe("locks", () => {
     await waiting[1];
   });
 
-  it("keeps a lock for longer than its lease, and releases it at the end of the block", async () => {
+  it("renews, then releases at block exit", async () => {
     const resource = unique("resource");
     {
       await using lock = await acquired(resource, { lease: 2000 });
@@ -95,7 +95,7 @@ describe("locks", () => {
     await (await acquired(resource)).release();
   });
 
-  it("works under a lock and gives back what the work does", async () => {
+  it("returns the work's result", async () => {
     const resource = unique("resource");
     const done = await client.withLock(resource, {}, async (lock) => {
       assert.equal(await other.tryLock(resource), undefined);
@@ -107,12 +107,12 @@ describe("locks", () => {
     await (await acquired(resource)).release();
   });
 
-  it("ends the wait for work under a lock at once when the lock is lost, whose signal fires", async () => {
+  it("a loss aborts and rejects at once", async () => {
     const resource = unique("resource");
     let signal: AbortSignal | undefined;
     const working = client.withLock(resource, { lease: 30_000 }, async (lock) => {
       signal = lock.signal;
-      // Its first renewal, after a second at most, is told of this.
+      // The first renewal, within a second, detects this.
       await other.releaseLock({ resource, lockToken: lock.token });
       await new Promise(() => {});
     });
@@ -122,7 +122,7 @@ describe("locks", () => {
     assert.equal(signal?.reason, error);
   });
 
-  it("rejects work that ended under a lock that was lost meanwhile", async () => {
+  it("rejects a result after a loss", async () => {
     const resource = unique("resource");
     const lost = await errorOf(
       client.withLock(resource, { lease: 1500 }, () => {
@@ -134,12 +134,12 @@ describe("locks", () => {
     assert.equal(lost.reason, "NOT_RENEWED");
   });
 
-  it("counts a lease on the clock where the event loop was held up for longer", async () => {
+  it("expires during an event loop stall", async () => {
     const lock = await acquired(unique("resource"), { lease: 1500 });
     const { signal } = lock;
     assert.equal(signal.aborted, false);
     stall(1600);
-    // No timer has fired yet: whoever asks is told all the same.
+    // No timer has fired yet, but a check still reports the loss.
     assert.equal(signal.aborted, true);
     assert.equal((lock.signal.reason as LeaseLost).reason, "NOT_RENEWED");
 
@@ -150,7 +150,7 @@ describe("locks", () => {
     assert((await errorOf(unasked.release())) instanceof LeaseLost);
   });
 
-  it("goes on with a claim whose time passed here where nobody took it, as a lock does not", async () => {
+  it("only claims resume after expiry", async () => {
     const key = unique("key");
     const { value } = await client.idempotent({ key, lease: 1500 }, async (claim) => {
       stall(1600);
@@ -161,7 +161,7 @@ describe("locks", () => {
     assert.equal(value, "done");
   });
 
-  it("tells work under a lock that its caller gave up, and waits for its end", async () => {
+  it("an abort signals and awaits work", async () => {
     const resource = unique("resource");
     const giveUp = new AbortController();
     const working = client.withLock(resource, { signal: giveUp.signal }, async (lock) => {
@@ -173,7 +173,7 @@ describe("locks", () => {
     await (await acquired(resource)).release();
   });
 
-  it("leaves a lock standing that it was told to leave", async () => {
+  it("leave keeps the lock", async () => {
     const resource = unique("resource");
     const lock = await acquired(resource, { lease: 2000 });
     lock.leave();
@@ -183,7 +183,7 @@ describe("locks", () => {
     await next.release();
   });
 
-  it("fires the signals of what is still held when it is closed", async () => {
+  it("close aborts held signals", async () => {
     const closing = new Claimlock({ endpoint: running.endpoint });
     const lock = await closing.lock(unique("resource"));
     const lost = fired(lock.signal);

@@ -10,7 +10,7 @@ import { TestProxy, type TestServer } from "../src/testing.js";
 import { Connection } from "../src/transport/connection.js";
 import { errorOf, pause, service, unique } from "./support.js";
 
-describe("a network that fails", () => {
+describe("network failures", () => {
   let running: TestServer;
   let proxy: TestProxy;
   const clients: Claimlock[] = [];
@@ -36,7 +36,7 @@ describe("a network that fails", () => {
     return client;
   };
 
-  it("reports a stream reset with ENHANCE_YOUR_CALM as unavailable, with an unknown effect", async (t) => {
+  it("ENHANCE_YOUR_CALM is UNAVAILABLE", async (t) => {
     const stub = http2.createServer().on("stream", (stream) => {
       stream.on("error", () => {}).close(http2.constants.NGHTTP2_ENHANCE_YOUR_CALM);
     });
@@ -48,7 +48,7 @@ describe("a network that fails", () => {
     assert.deepEqual([error.kind, error.nothingHappened], ["UNAVAILABLE", false]);
   });
 
-  it("takes connections that are cut for an unavailable service, and asks again", async () => {
+  it("retries a dropped connection", async () => {
     const client = through({ callTimeout: 30_000 });
     for (let at = 0; at < 5; at += 1) {
       const locking = client.withLock(unique("resource"), {}, async (lock) => {
@@ -64,7 +64,7 @@ describe("a network that fails", () => {
     assert(await locking);
   });
 
-  it("says that the service is away once the call's time is up, and how to find it", async () => {
+  it("reports an unreachable server", async () => {
     const client = through({ callTimeout: 700 });
     proxy.cut();
     const since = performance.now();
@@ -86,8 +86,8 @@ describe("a network that fails", () => {
     await nowhere.close();
   });
 
-  it("says that nothing happened where the time was up before there was a connection", async () => {
-    // It takes connections, and never answers their handshake.
+  it("a connect timeout has no effect", async () => {
+    // Accepts connections, but never completes the handshake.
     const silent = createServer();
     const port = await new Promise<number>((resolve) => {
       silent.listen(0, "127.0.0.1", () => resolve((silent.address() as AddressInfo).port));
@@ -100,13 +100,13 @@ describe("a network that fails", () => {
     silent.close();
   });
 
-  it("finds a connection dead over which nothing comes any more", async () => {
+  it("detects a dead connection", async () => {
     const client = through({ callTimeout: 60_000 });
     await (await client.tryLock(unique("resource")))?.release();
     proxy.blackHole();
     const since = performance.now();
     const locking = client.tryLock(unique("resource"));
-    // One that was not found dead would end with the call's time only.
+    // An undetected dead connection would block until the call's deadline.
     await pause(1000);
     proxy.pass();
     assert(await locking);
@@ -123,14 +123,14 @@ describe("a network that fails", () => {
 });
 
 describe("a connection", () => {
-  it("that its client closes in the moment in which it is made does not end the process", async (context) => {
+  it("can close while connecting", async (context) => {
     const running = await service();
     const connection = new Connection(resolveSettings({ endpoint: running.endpoint }));
     const { connect } = net;
     let isClosed = false;
     const mock = context.mock.method(net, "connect", (...to: Parameters<typeof connect>) => {
       const socket = connect(...to);
-      // Behind what Node.js listens for itself, and before it says that there is a connection.
+      // Runs after Node.js's own listener, and before the session reports that it is connected.
       process.nextTick(() =>
         socket.once("connect", () => {
           connection.close();
@@ -152,7 +152,7 @@ describe("a connection", () => {
 });
 
 describe("a quota", () => {
-  it("has calls come back when there is room again, for as long as they have time", async () => {
+  it("is retried until the deadline", async () => {
     const own = await service({ args: ["--calls-per-second", "20", "--calls-burst", "1"] });
     const patient = new Claimlock({ endpoint: own.endpoint, callTimeout: 60_000 });
     const hurried = new Claimlock({ endpoint: own.endpoint, callTimeout: 1500 });

@@ -13,10 +13,10 @@ import { errorOf, service, unique, until } from "./support.js";
 
 type PipelineAnswer = MessageInitShape<typeof proto.PipelineResponseSchema>;
 
-describe("calls over one stream", () => {
+describe("pipelined calls", () => {
   let running: TestServer;
   let proxy: TestProxy;
-  /** Each call by itself, by a way that works. */
+  /** A unary client that bypasses the proxy. */
   let direct: Claimlock;
   const clients: Claimlock[] = [];
 
@@ -43,7 +43,7 @@ describe("calls over one stream", () => {
     return client;
   };
 
-  /** How many calls of a method the service has been asked for by themselves. */
+  /** How many unary calls of a method the server has received. */
   const handled = async (method: string) => {
     const metrics = await (await fetch(`${running.httpEndpoint}/metrics`)).text();
     const lines = metrics.split("\n").filter((line) => line.startsWith("grpc_server_handled_total{"));
@@ -52,7 +52,7 @@ describe("calls over one stream", () => {
     return ofIt.reduce((sum, line) => sum + Number(line.split(" ").at(-1)), 0);
   };
 
-  it("are answered each once, with its own answer, hundreds at a time", async () => {
+  it("get their own responses", async () => {
     await direct.renewLock({ resource: unique("resource"), lockToken: unique("token") });
     const before = await handled("Claim");
     const client = piped();
@@ -66,7 +66,7 @@ describe("calls over one stream", () => {
     assert.equal((await handled("Claim")) - before, 0);
   });
 
-  it("may be large, and come in many pieces", async () => {
+  it("support large messages", async () => {
     const client = piped();
     const bodies = [700_000, 0, 16_384 - 5, 300_000].map((length, at) => Buffer.alloc(length, `body ${at}`));
     const once = (body: Buffer, at: number, run: string) =>
@@ -80,7 +80,7 @@ describe("calls over one stream", () => {
     }
   });
 
-  it("are asked by themselves where the stream ended for a message that the service does not take", async () => {
+  it("go unary after a rejected message", async () => {
     const client = piped();
     const resource = unique("resource");
     const held = await direct.lock(resource);
@@ -94,7 +94,7 @@ describe("calls over one stream", () => {
     assert.equal((await waiting).signal.aborted, false);
   });
 
-  it("leave the queue of a lock when their caller gives up", async () => {
+  it("leave the lock queue on abort", async () => {
     const client = piped();
     const resource = unique("resource");
     const lockToken = unique("held-by-the-first");
@@ -115,7 +115,7 @@ describe("calls over one stream", () => {
     assert(await client.lock(resource, { wait: 10_000 }));
   });
 
-  it("are repeated with the same token where the service was killed before they were answered", async () => {
+  it("reuse their token after a crash", async () => {
     const own = await service();
     const way = await TestProxy.start(own.endpoint);
     try {
@@ -146,7 +146,7 @@ describe("calls over one stream", () => {
     }
   });
 
-  it("keep each to its own time where no answer comes", async () => {
+  it("time out independently", async () => {
     const client = piped(proxy.endpoint);
     await client.tryLock(unique("resource"));
     proxy.hold();
@@ -171,7 +171,7 @@ describe("calls over one stream", () => {
     assert.equal((await patient).name, "AbortError");
   });
 
-  it("fail at once when their client is closed", async () => {
+  it("fail at once on close", async () => {
     const client = piped();
     const resource = unique("resource");
     await using _held = await direct.lock(resource);
@@ -182,11 +182,11 @@ describe("calls over one stream", () => {
     const error = await waiting;
     assert(error instanceof ClaimlockError);
     assert.equal(error.kind, "UNAVAILABLE");
-    // It would be tried again for a minute.
+    // It would otherwise be retried for a minute.
     assert(performance.now() - since < 2000);
   });
 
-  it("are told at once why their stream was refused, and not that it broke, where that came after its headers", async () => {
+  it("report a rejection after headers", async () => {
     const server = http2.createServer();
     server.on("stream", (stream) => {
       stream.respond({ ":status": 200, "content-type": "application/grpc" }, { waitForTrailers: true });
@@ -206,7 +206,7 @@ describe("calls over one stream", () => {
     }
   });
 
-  it("go by themselves where their stream, or the credential that it was opened with, was refused", async () => {
+  it("go unary if the stream is rejected", async () => {
     const refusals = [
       async function* (requests: AsyncIterable<proto.PipelineRequest>) {
         for await (const { requestId } of requests) {
@@ -214,7 +214,7 @@ describe("calls over one stream", () => {
           yield { requestId, result: { case: "error" as const, value } };
         }
       },
-      // biome-ignore lint/correctness/useYield: it is refused before it says anything
+      // biome-ignore lint/correctness/useYield: the stream fails before its first message
       async function* () {
         const value = { reason: "QUOTA_EXCEEDED", domain: "claimlock" };
         throw new ConnectError("too many streams", Code.ResourceExhausted, undefined, [
@@ -242,7 +242,7 @@ describe("calls over one stream", () => {
     }
   });
 
-  /** A service with such a stream, for as long as it is used. */
+  /** Runs a server with a stub Pipeline stream while it is in use. */
   const withService = async (
     pipeline: (requests: AsyncIterable<proto.PipelineRequest>) => AsyncIterable<PipelineAnswer>,
     use: (client: Claimlock) => Promise<void>,
@@ -260,7 +260,7 @@ describe("calls over one stream", () => {
     }
   };
 
-  it("get through though the stream of those that wait is full, and the service reads it no more", async () => {
+  it("bypass a full waiter stream", async () => {
     const pipeline = async function* (requests: AsyncIterable<proto.PipelineRequest>) {
       for await (const { requestId, call } of requests) {
         if (call.case === "acquireLock") {
@@ -278,7 +278,7 @@ describe("calls over one stream", () => {
     });
   });
 
-  it("are never sent where their caller gave up before the service took them", async () => {
+  it("are not sent once cancelled", async () => {
     const CALLS = 300;
     const taken: string[] = [];
     let goOn = () => {};
@@ -300,7 +300,7 @@ describe("calls over one stream", () => {
       const claims = Array.from({ length: CALLS }, (_, at) =>
         errorOf(client.claim({ key: `k${at}`, request: { case: "body", value } }, { signal: giveUp.signal })),
       );
-      // Node.js has taken by then what it takes.
+      // Let Node.js fill its write buffer.
       await new Promise((resolve) => setImmediate(resolve));
       giveUp.abort();
       await Promise.all(claims);
@@ -312,7 +312,7 @@ describe("calls over one stream", () => {
     assert.equal(taken.filter((call) => call === "cancel").length, claims);
   });
 
-  it("go by themselves to a service that is older than this client, which is asked for a stream once", async () => {
+  it("go unary on an older server", async () => {
     const paths: (string | undefined)[] = [];
     const older = connectNodeAdapter({
       routes: (router) =>

@@ -24,7 +24,7 @@ describe("a process", () => {
     ["that is killed", "process.pid"],
     ["whose group is killed", "-process.pid"],
   ]) {
-    it(`${name} takes its test server along`, async (t) => {
+    it(`${name} stops its test server`, async (t) => {
       const directory = mkdtempSync(join(tmpdir(), "kill-"));
       t.after(() => rmSync(directory, { recursive: true, maxRetries: 10 }));
       const script = `
@@ -60,7 +60,7 @@ describe("a process", () => {
     assert.equal(out, "done\n", err);
   });
 
-  it("that holds nothing ends by itself, without a close", async () => {
+  it("exits when idle without close", async () => {
     const { code, err } = await run(`
       const client = claimlock();
       await client.idempotent({ key: ${JSON.stringify(unique("key"))} }, () => 1);
@@ -78,12 +78,12 @@ describe("a process", () => {
     assert.deepEqual([code, err], [0, ""]);
   });
 
-  it("that sends its calls over one stream waits for their answers, and then ends by itself", async () => {
+  it("exits after its pipelined calls", async () => {
     const { code, out, err } = await run(`
       const client = new Claimlock({ endpoint: process.env.CLAIMLOCK_ENDPOINT, pipeline: true });
       const resource = ${JSON.stringify(unique("resource"))};
       await client.acquireLock({ resource, lockToken: "held-for-a-moment", lease: { seconds: 2n } });
-      // Nothing else keeps it from ending meanwhile.
+      // Nothing else keeps the process alive.
       const { outcome } = await client.acquireLock({ resource, lockToken: "waits-for-its-end", wait: { seconds: 60n } });
       console.log(outcome.case);
       const since = performance.now();
@@ -96,7 +96,7 @@ describe("a process", () => {
     assert.deepEqual([code, out.trim(), err], [0, "acquired", ""]);
   });
 
-  it("exits if the first address of a name refuses connections", async () => {
+  it("exits despite a refused address", async () => {
     const { code, err } = await run(`
       import dns from "node:dns";
       const addresses = ["127.0.0.2", "127.0.0.1"].map((address) => ({ address, family: 4 }));
@@ -111,7 +111,7 @@ describe("a process", () => {
     assert.deepEqual([code, err], [0, ""]);
   });
 
-  it("does not end while something is held, and is told of its loss", async () => {
+  it("stays alive until a lease is lost", async () => {
     const { code, out } = await run(`
       const lock = await claimlock().lock(${JSON.stringify(unique("resource"))}, { lease: 30000 });
       lock.signal.addEventListener("abort", () => console.log(lock.signal.reason.reason));
@@ -121,7 +121,7 @@ describe("a process", () => {
     assert.deepEqual([code, out.trim()], [0, "RELEASED"]);
   });
 
-  it("ends by itself though the proxy of its tests cut a connection that was being closed", async () => {
+  it("exits after a reset during close", async () => {
     const { code, err } = await run(`
       import net from "node:net";
       import { TestProxy } from ${JSON.stringify(`${PACKAGE}dist/src/testing.js`)};
@@ -150,7 +150,7 @@ describe("a process", () => {
     assert.deepEqual([code, err], [0, ""]);
   });
 
-  it("does not end before what nobody waits for is given back", async () => {
+  it("awaits background releases", async () => {
     const key = unique("key");
     const { code } = await run(`
       const giveUp = new AbortController();

@@ -13,7 +13,7 @@ const invalid = (message: RegExp) => ({ name: "ClaimlockError", kind: "INVALID",
 
 describe("settings", () => {
   const folder = mkdtempSync(join(tmpdir(), "claimlock-settings-"));
-  /** What the last call brought. */
+  /** The most recent request. */
   let asked: { headers: Headers; tenant: string } | undefined;
   let endpoint = "";
   const server = http2.createServer(
@@ -47,7 +47,7 @@ describe("settings", () => {
     return asked;
   };
 
-  it("come from the environment, and those of the code go first", () => {
+  it("in code override the environment", () => {
     const env = {
       CLAIMLOCK_ENDPOINT: "https://claimlock.example:7420",
       CLAIMLOCK_TENANT: "acme",
@@ -62,7 +62,7 @@ describe("settings", () => {
     );
   });
 
-  it("read a credential from a file, and again once it is renewed there", async () => {
+  it("reload a rotated credential file", async () => {
     const file = join(folder, "credential");
     writeFileSync(file, "first\n");
     const { credential } = resolveSettings(settingsFromEnv({}, { CLAIMLOCK_CREDENTIAL_FILE: file }));
@@ -82,7 +82,7 @@ describe("settings", () => {
     assert.equal(resolveSettings(settingsFromEnv({ credential: "given" }, both)).credential.value, "given");
   });
 
-  it("that are of no use are told of, with what to do", () => {
+  it("are validated with helpful errors", () => {
     const of = (settings: Settings) => () => resolveSettings(settings);
     assert.throws(of({ endpoint: "127.0.0.1:7420" }), invalid(/127.0.0.1:7420/));
     assert.throws(of({ endpoint: "http://host/path" }), invalid(/host\/path/));
@@ -94,7 +94,7 @@ describe("settings", () => {
     assert.equal(settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "2s" }).callTimeout, 2000);
   });
 
-  it("accept a list of endpoints with one scheme", () => {
+  it("accept an endpoint list", () => {
     const parse = (endpoint: string) => resolveSettings({ endpoint }).endpoints.map(({ origin }) => origin);
     assert.deepEqual(parse(" http://a:1 , http://[::1]:2/, "), ["http://a:1", "http://[::1]:2"]);
     for (const [endpoint, message] of [
@@ -107,7 +107,7 @@ describe("settings", () => {
     }
   });
 
-  it("go along with each call: tenant, credential and the time that it has", async () => {
+  it("send tenant, credential and timeout", async () => {
     const { headers, tenant } = await askedBy({ tenant: "acme", credential: "secret", callTimeout: 2000 });
     assert.equal(tenant, "acme");
     assert.equal(headers.get("authorization"), "Bearer secret");
@@ -115,12 +115,12 @@ describe("settings", () => {
     assert(Number(timeout) > 0 && Number(timeout) <= 2000, timeout);
   });
 
-  it("have a call's time fit into its header and into Node's timers, however long it is", async () => {
+  it("clamp very long timeouts", async () => {
     const { headers } = await askedBy({ callTimeout: 1e12 });
     assert.match(headers.get("grpc-timeout") ?? "", /^\d{1,8}m$/);
   });
 
-  it("send a trace that is given", async () => {
+  it("send an explicit traceparent", async () => {
     const traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     assert.equal((await askedBy({ traceparent })).headers.get("traceparent"), traceparent);
     for (const traceparent of [() => undefined, () => "two\nlines", () => assert.fail("a bug")]) {
@@ -128,7 +128,7 @@ describe("settings", () => {
     }
   });
 
-  it("tell what is no Claimlock from a service that is away", async () => {
+  it("distinguish wrong server from outage", async () => {
     const plain = http2.createServer((_, response) => response.end("hello"));
     await new Promise<void>((listening) => plain.listen(0, "127.0.0.1", listening));
     const address = plain.address();

@@ -4,11 +4,11 @@ import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { startClaimlock, type TestServer, type TestServerOptions } from "../src/testing.js";
 
-/** The folder of the package. */
+/** The package directory. */
 export const PACKAGE = fileURLToPath(new URL("../../", import.meta.url));
 const BUILT = fileURLToPath(new URL("../../../../target/debug/claimlock", import.meta.url));
 
-/** A service of the program that `CLAIMLOCK_BIN` names, or of the one that was built here. */
+/** Starts a server from `CLAIMLOCK_BIN`, or from the binary built in this repository. */
 export function service(options: TestServerOptions = {}): Promise<TestServer> {
   const command = process.env.CLAIMLOCK_BIN || (existsSync(BUILT) ? BUILT : undefined);
   return startClaimlock({ command, timeout: 60_000, ...options });
@@ -16,7 +16,7 @@ export function service(options: TestServerOptions = {}): Promise<TestServer> {
 
 let names = 0;
 
-/** A name that nothing else in the tests has. */
+/** A name that no other test uses. */
 export function unique(what: string): string {
   names += 1;
   return `${what}-${process.pid}-${Date.now().toString(36)}-${names}`;
@@ -37,7 +37,7 @@ export async function until(what: string, isSo: () => boolean | Promise<boolean>
   }
 }
 
-/** When a signal fires, with its reason. */
+/** Resolves with the reason when a signal aborts. */
 export function fired(signal: AbortSignal): Promise<unknown> {
   return new Promise((resolve) => {
     const onAbort = () => resolve(signal.reason);
@@ -49,7 +49,7 @@ export function fired(signal: AbortSignal): Promise<unknown> {
   });
 }
 
-/** The error that something was rejected with. */
+/** The error that a promise rejects with. */
 export async function errorOf(promise: Promise<unknown>): Promise<Error> {
   try {
     await promise;
@@ -59,7 +59,7 @@ export async function errorOf(promise: Promise<unknown>): Promise<Error> {
   throw new Error("it was not rejected");
 }
 
-/** Holds up the event loop, as work that does not give way does. */
+/** Blocks the event loop, like CPU-bound work. */
 export function stall(milliseconds: number): void {
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, milliseconds);
 }

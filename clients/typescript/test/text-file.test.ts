@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { resolveSettings } from "../src/settings.js";
 
-test("credential and PEM files are read in every encoding", (t) => {
+test("credential and PEM file encodings", (t) => {
   const directory = mkdtempSync(join(tmpdir(), "claimlock-"));
   t.after(() => rmSync(directory, { recursive: true }));
   const file = join(directory, "file");

@@ -8,12 +8,12 @@ import { Claimlock, ClaimlockError, type Settings } from "../src/index.js";
 import type { TestServer } from "../src/testing.js";
 import { errorOf, service, unique } from "./support.js";
 
-describe("a service that speaks TLS", () => {
+describe("TLS", () => {
   const folder = mkdtempSync(join(tmpdir(), "claimlock-tls-"));
   const file = (name: string) => join(folder, name);
   let running: TestServer;
 
-  /** A key, and a certificate of an authority or of its own. */
+  /** Creates a key and a CA-signed or self-signed certificate. */
   const certify = (name: string, authority?: string) => {
     const signed = ["-CA", file(`${authority}.pem`), "-CAkey", file(`${authority}.key`)];
     const names = ["subjectAltName=IP:127.0.0.1", "basicConstraints=CA:FALSE"];
@@ -48,7 +48,7 @@ describe("a service that speaks TLS", () => {
     return await client.claim({ key: unique("key") });
   };
 
-  it("is asked by whoever trusts its authority, and has a certificate where one is wanted", async () => {
+  it("connects with TLS and mutual TLS", async () => {
     const identity = { clientCertFile: file("client.pem"), clientKeyFile: file("client.key") };
     const { outcome } = await claim({ callTimeout: 30_000, caFile: file("ca.pem"), ...identity });
     assert.equal(outcome.case, "claimed");
@@ -59,7 +59,7 @@ describe("a service that speaks TLS", () => {
     }
   });
 
-  it("is reached with a CA file that can be read only once", async () => {
+  it("accepts a read-once CA file", async () => {
     execFileSync("mkfifo", [file("pipe")]);
     spawn("cp", [file("ca.pem"), file("pipe")]);
     const identity = { clientCertFile: file("client.pem"), clientKeyFile: file("client.key") };
@@ -67,7 +67,7 @@ describe("a service that speaks TLS", () => {
     assert.equal(outcome.case, "claimed");
   });
 
-  it("is reached once a half-written key pair is complete, and while it is being replaced", async () => {
+  it("tolerates a half-written key pair", async () => {
     const identity = { clientCertFile: file("client.pem"), clientKeyFile: file("renewed.key") };
     const endpoint = running.endpoint.replace("http:", "https:");
     copyFileSync(file("other.key"), identity.clientKeyFile);

@@ -4,7 +4,7 @@ import { Claimlock } from "../src/index.js";
 import { service, until } from "./support.js";
 import { serve } from "./web/support.js";
 
-test("the server's span is a child of each caller's span", async (t) => {
+test("the server span is the caller's child", async (t) => {
   const exported: Buffer[] = [];
   const collector = await serve((req, res) =>
     req.on("data", (chunk) => exported.push(chunk)).on("end", () => res.end()),

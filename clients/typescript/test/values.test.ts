@@ -65,7 +65,7 @@ describe("values of idempotent work", () => {
     it(`replays ${name}`, async () => assert.deepEqual(await firstAndReplay(() => value), [value, value]));
   }
 
-  it("accepts an instance whose optional fields are all absent", async () => {
+  it("accepts absent optional fields", async () => {
     class Filter {
       declare name?: string;
       isEmpty() {
@@ -76,7 +76,7 @@ describe("values of idempotent work", () => {
     assert.deepEqual((await client.idempotent({ key: unique("key"), json }, () => json)).value, {});
   });
 
-  it("returns a result with an unreadable field, and fails its replay", async () => {
+  it("an unreadable field fails the replay", async () => {
     for (const field of [Promise.resolve(1), new Map([[1, Promise.resolve(1)]]), new Money(), new ReadableStream()]) {
       const [request, result] = [
         { key: unique("key"), responseRetention: 60_000 },
@@ -100,7 +100,7 @@ describe("values of idempotent work", () => {
     assert.deepEqual(await firstAndReplay(() => runInNewContext("[{}, new Set([1])]")), [value, value]);
   });
 
-  it("replays a fetched Response with its status, headers and decoded body", async (t) => {
+  it("replays a fetched Response", async (t) => {
     const server = createServer((_, response) => {
       response.writeHead(402, { "content-encoding": "gzip", "set-cookie": ["a=1", "b=2"], connection: "close" });
       response.end(gzipSync("declined"));
@@ -116,7 +116,7 @@ describe("values of idempotent work", () => {
     }
   });
 
-  it("replays a nested Response without a body, and a form", async () => {
+  it("replays a nested Response and a form", async () => {
     const work = () => ({ response: new Response(null, { status: 204 }), form: upload("one") });
     for (const { response, form } of await firstAndReplay(work)) {
       assert.deepEqual([response.status, await (form.get("file") as File).text()], [204, "one"]);
@@ -157,7 +157,7 @@ describe("values of idempotent work", () => {
       return generate();
     },
   })) {
-    it(`reports ${name} as not stored, and does not run again`, async () => {
+    it(`runs once without storing ${name}`, async () => {
       const request = { key: unique("key") };
       await assert.rejects(client.idempotent(request, work), NotStored);
       await assert.rejects(client.idempotent(request, never), ResponseGone);
@@ -198,13 +198,13 @@ describe("values of idempotent work", () => {
     await assert.rejects(client.idempotent(request("1.000000000000000099"), never), Mismatch);
   });
 
-  it("replays a key that version 0.1.0 stored for a Map", async () => {
+  it("replays a 0.1.0 key for a Map", async () => {
     const key = unique("key");
     await client.idempotent({ key, jsonBody: '{"items":{}}' }, () => 1);
     assert.equal((await client.idempotent({ key, json: { items: new Map([[1, 2]]) } }, never)).value, 1);
   });
 
-  it("rejects an invalid request before the work", async () => {
+  it("rejects an invalid request early", async () => {
     for (const bad of [
       { json: new Money() },
       { json: [new ReadableStream()] },
@@ -226,7 +226,7 @@ describe("values of idempotent work", () => {
   });
 
   for (const onLeaseOver of ["takeOver", "markUncertain"] as const) {
-    it(`rejects generators and leaves the key and lock free under ${onLeaseOver}`, async () => {
+    it(`rejects generators: ${onLeaseOver}`, async () => {
       for (const work of [generate, generateAsync, generate.bind(null)]) {
         const request = { key: unique("key"), onLeaseOver };
         await assert.rejects(client.idempotent<unknown>(request, work), /is a generator/);

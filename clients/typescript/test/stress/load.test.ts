@@ -12,7 +12,7 @@ describe("a client under load", () => {
   });
   afterEach(() => running.stop());
 
-  it("more waiting calls than a connection takes do not keep a claim from being made or completed", async () => {
+  it("excess waiters block no claim", async () => {
     await using waiting = new Claimlock({ endpoint: running.endpoint, callTimeout: 60_000 });
     const giveUp = new AbortController();
     setMaxListeners(0, giveUp.signal);
@@ -26,7 +26,7 @@ describe("a client under load", () => {
         await pause(10);
       }
     }
-    // Each waits on the service by then.
+    // By then, every call is waiting on the server.
     await pause(1_000);
     try {
       const done = await waiting.idempotent({ key: "amid-waiters" }, () => "done");
@@ -38,7 +38,7 @@ describe("a client under load", () => {
     }
   });
 
-  it("completes and releases while a burst of waiting calls fills the connection", async () => {
+  it("settles during a waiter burst", async () => {
     await using client = new Claimlock({ endpoint: running.endpoint, callTimeout: 60_000 });
     const resource = unique("resource");
     const lock = await client.lock(resource, { lease: 600_000 });
@@ -47,14 +47,14 @@ describe("a client under load", () => {
     const waiting = Array.from({ length: 1100 }, (_, at) =>
       errorOf(client.acquireLock({ resource, lockToken: `${unique("waits")}-${at}`, wait: { seconds: 600n } })),
     );
-    // Neither waits for those that wait for them.
+    // Neither call may queue behind the waiters.
     await Promise.all([attempt.claim.complete(), lock.release()]);
     assert.equal(lock.signal.aborted, false);
     await client.close();
     await Promise.allSettled(waiting);
   });
 
-  it("matches thousands of pipelined responses to their calls", async () => {
+  it("matches pipelined responses", async () => {
     await using client = new Claimlock({ endpoint: running.endpoint, pipeline: true, callTimeout: 60_000 });
     const run = unique("many");
     const claims = Array.from({ length: 5000 }, (_, at) => ({ key: `${run}-${at}`, claimToken: `${run}-token-${at}` }));
@@ -65,7 +65,7 @@ describe("a client under load", () => {
     }
   });
 
-  it("may be given 1,000 leases, all over one stream", async () => {
+  it("renews 1,000 leases on one stream", async () => {
     const client = new Claimlock({ endpoint: running.endpoint });
     const resource = unique("resource");
     const locks = await Promise.all(
@@ -86,7 +86,7 @@ describe("a client under load", () => {
     ["", false],
     [" over one stream", true],
   ] as const) {
-    it(`is left no timers, listeners or memory by 10,000 claims${how}`, async () => {
+    it(`10,000 claims leak nothing${how}`, async () => {
       const { code, out, err } = await runScript(
         running,
         `
@@ -120,7 +120,7 @@ describe("a client under load", () => {
       assert.deepEqual([code, err], [0, ""]);
       const { grown, listeners, timers } = JSON.parse(out);
       assert.equal(listeners, 0);
-      // Of the connection alone, and of the streams of leases.
+      // Only the connection and the keep-alive streams have timers.
       assert(timers < 10, `${timers} timers`);
       assert(grown < 6_000_000, `${grown} bytes for 10,000 claims`);
     });

@@ -9,7 +9,7 @@ import { send, world } from "./support.js";
 
 const here = world();
 
-test("a request with a content type and no body is answered", { timeout: 30_000 }, async (t) => {
+test("content type without a body", { timeout: 30_000 }, async (t) => {
   const app = fastify();
   await app.register(idempotency, { client: here.client, shared: true, onLeaseOver: "takeOver" });
   let runs = 0;
@@ -32,7 +32,7 @@ test("a request with a content type and no body is answered", { timeout: 30_000 
     const second = await send(port, { key, headers });
     assert.deepEqual([second.status, second.isReplay, second.text], [200, true, first.text]);
   }
-  // As Fastify answers it without the plugin.
+  // The same response as without the plugin.
   const empty = await send(port, { headers: { "Content-Type": "application/json" } });
   assert.equal(empty.status, 400);
   assert.match(empty.text, /FST_ERR_CTP_EMPTY_JSON_BODY/);

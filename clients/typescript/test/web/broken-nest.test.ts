@@ -39,7 +39,7 @@ class Ledger {
   }
 }
 
-test("a @Locked() method that returns an Observable keeps its lock until the work is done", async (t) => {
+test("@Locked() awaits an Observable", async (t) => {
   @Module({ imports: [ClaimlockModule.forRoot({ client: here.client })], providers: [Ledger] })
   class App {}
   const app = await NestFactory.createApplicationContext(App, { logger: false });

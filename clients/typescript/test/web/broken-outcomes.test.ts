@@ -28,7 +28,7 @@ async function served(t: TestContext, handler: http.RequestListener): Promise<{ 
   return server;
 }
 
-test("storedStatuses that throws does not leave the key in flight for ever", async (t) => {
+test("a storedStatuses error settles the key", async (t) => {
   const told: IdempotencyEvent<Request>[] = [];
   const storedStatuses = () => {
     throw new Error("no status");
@@ -50,7 +50,7 @@ test("storedStatuses that throws does not leave the key in flight for ever", asy
   );
 });
 
-test("a restore that asks the service in vain does not have the request done again where it fails open", async (t) => {
+test("a failed restore never fails open", async (t) => {
   let runs = 0;
   const options: Partial<IdempotencyOptions<Request>> = {
     failOpen: true,
@@ -69,7 +69,7 @@ test("a restore that asks the service in vain does not have the request done aga
   assert.equal(runs, 1);
 });
 
-test("an outcome that the client does not know is no grant, also where it fails open", async (t) => {
+test("an unknown outcome never fails open", async (t) => {
   const service = http2.createServer();
   service.on("stream", (stream) => {
     stream.on("error", () => {});
@@ -77,7 +77,7 @@ test("an outcome that the client does not know is no grant, also where it fails 
     stream.on("end", () => {
       stream.respond({ ":status": 200, "content-type": "application/grpc+proto" }, { waitForTrailers: true });
       stream.on("wantTrailers", () => stream.sendTrailers({ "grpc-status": "0" }));
-      // An answer with no outcome in it, as that of a later service looks to this client.
+      // A newer server's unknown outcome looks like an empty response to this client.
       stream.end(Buffer.alloc(5));
     });
   });
@@ -113,7 +113,7 @@ for (const [error, status, kind, retryAfter] of [
   });
 }
 
-test("a server that refuses requests for want of the service says why, once, where no hook is set", async (t) => {
+test("an outage warns once without a hook", async (t) => {
   const begin = async () => {
     throw new ClaimlockError("UNAVAILABLE", "nobody is there");
   };
@@ -141,7 +141,7 @@ function failing(claim: Claim, complete: (response?: StoredResponse) => Promise<
   });
 }
 
-test("a result that cannot be stored after its lost claim was made anew is stored later, and its key not held for ever", async (t) => {
+test("Complete is retried after a reclaim", async (t) => {
   let begun = 0;
   let refusals = 2;
   const begin: Claimlock["begin"] = async (request) => {
@@ -153,7 +153,7 @@ test("a result that cannot be stored after its lost claim was made anew is store
     const { claim } = attempt;
     if (begun === 1) {
       const lose = async () => {
-        // All that is known of the key is gone, as after a store that was lost.
+        // The key's record is gone, as after data loss in the store.
         await claim.abandon("none");
         throw new LeaseLost("NOT_FOUND", "nothing is known of it");
       };
@@ -168,7 +168,7 @@ test("a result that cannot be stored after its lost claim was made anew is store
     };
     return { outcome: "claimed", claim: failing(claim, refuse) };
   };
-  // The token that was given up is spent on the service, so the second claim is made with another.
+  // The abandoned token is spent, so the second claim uses a new one.
   const client = { begin: (request) => begin({ ...request, token: undefined }) } as Claimlock;
   let runs = 0;
   const server = await served(
@@ -185,7 +185,7 @@ test("a result that cannot be stored after its lost claim was made anew is store
   assert.equal(runs, 1);
 });
 
-test("responses that the service never takes do not use up what may wait to be stored", async () => {
+test("rejected responses free retry capacity", async () => {
   const large = new StoredResponse(200, new Uint8Array(1024 * 1024));
   const refusing = {
     complete: async (response) => {

@@ -9,7 +9,7 @@ import { begin, eventually, gate, kindOf, send, serve, world } from "./support.j
 
 const here = world();
 
-/** An application with one handler under the middleware, and what comes after it. */
+/** An application with one protected handler, followed by further middleware. */
 function app(handler: RequestHandler, ...after: ErrorRequestHandler[]) {
   const protect = idempotency({ client: here.client, onLeaseOver: "takeOver", shared: true });
   const made = express().set("env", "test").post("/", protect, handler);
@@ -19,7 +19,7 @@ function app(handler: RequestHandler, ...after: ErrorRequestHandler[]) {
   return made;
 }
 
-test("a status that is set after the response was ended does not go out in place of the one that is stored", async (t) => {
+test("a status set after end is ignored", async (t) => {
   const { port, close } = await serve(
     app((_req, res) => {
       res.statusMessage = "Made";
@@ -36,7 +36,7 @@ test("a status that is set after the response was ended does not go out in place
   assert.deepEqual([second.status, second.isReplay, second.text], [201, true, '{"made":true}']);
 });
 
-test("an error handler that does not ask whether the response was sent does not change the one that was", async (t) => {
+test("a late error handler changes nothing", async (t) => {
   const answered: ErrorRequestHandler = (_error, _req, res, _next) => {
     try {
       res.status(500).json({ failed: true });
@@ -58,8 +58,8 @@ test("an error handler that does not ask whether the response was sent does not 
   }
 });
 
-for (const when of ["before a large response is begun", "while a handler waits for it to read on"]) {
-  test(`a client that goes ${when} does not keep the handler from its end`, { timeout: 30_000 }, async (t) => {
+for (const when of ["before a large response", "under backpressure"]) {
+  test(`survives a disconnect ${when}`, { timeout: 30_000 }, async (t) => {
     const begun = gate();
     const gone = gate();
     let ended = 0;

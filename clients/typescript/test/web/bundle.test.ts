@@ -5,7 +5,7 @@ import "../../src/express.js";
 import "../../src/fastify.js";
 import "../../src/fetch.js";
 
-test("the HTTP adapters load no CommonJS dependency, which would need a require shim in an ES module bundle", () => {
+test("adapters load no CommonJS module", () => {
   const loaded = Object.keys(createRequire(import.meta.url).cache);
   // The optional tracing peer has an ES module build for bundlers.
   assert.deepEqual(

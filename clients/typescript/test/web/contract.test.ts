@@ -24,7 +24,7 @@ const keyed = (key: string) =>
 
 for (const [name, adapter] of Object.entries(adapters)) {
   describe(name, () => {
-    test("a fetch Response is sent and replayed, from the handler or from restore", async (t) => {
+    test("sends and replays a fetch Response", async (t) => {
       for (const reference of [{}, { storeAs: () => 1, restore: created }]) {
         const post = await listen(t, await adapter(created, options(reference)));
         const [first, retry] = [await post(), await post()];
@@ -35,7 +35,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
       }
     });
 
-    test("a fetch Response completes the key although the client has disconnected", async (t) => {
+    test("a Response completes after disconnect", async (t) => {
       const closed = gate();
       const handler = t.mock.fn(() => closed.opened.then(created));
       const { port, server, close } = await serve(await adapter(handler, options({ wait: 5_000 })));
@@ -63,14 +63,14 @@ for (const [name, adapter] of Object.entries(adapters)) {
       });
     }
 
-    test("problemBody applies to errors outside the claim", async (t) => {
+    test("problemBody outside the claim", async (t) => {
       const locked = () => Promise.reject(new LockHeld("order", { holders: [], queueLength: 0, retryAfter: 1 }));
       const post = await listen(t, await adapter(locked, options({ maxBody: 1, problemBody: ({ kind }) => [kind] })));
       const [kind, request] = name.startsWith("NestJS") ? ["lock-held", {}] : ["body-too-large", { body: "long" }];
       assert.deepEqual(JSON.parse((await post(request)).text), [kind]);
     });
 
-    test("a failing or invalid option gives 500 without running the handler", async (t) => {
+    test("a failing option returns 500", async (t) => {
       const handler = t.mock.fn(created);
       for (const broken of [
         { scope: () => assert.fail("thrown") },
@@ -86,7 +86,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
       assert.equal(handler.mock.callCount(), 0);
     });
 
-    test("a refusal frees the key unless the claim was used or statuses are explicit", async (t) => {
+    test("when a refusal frees the key", async (t) => {
       for (const [status, isUsed, storedStatuses, expected] of [
         [401, false, undefined, 201],
         [429, false, undefined, 201],
@@ -107,7 +107,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
       }
     });
 
-    test("the stricter of two nested policies wins", async (t) => {
+    test("the stricter nested policy wins", async (t) => {
       const [lax, strict] = [options(), options({ onLeaseOver: "mark_uncertain" })];
       for (const [inner, outer] of [
         [lax, strict],
@@ -118,7 +118,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
       }
     });
 
-    test("an inner layer's scope and required key are enforced, and its errors are not stored", async (t) => {
+    test("enforces the inner scope and key", async (t) => {
       const outer = options({ shared: true, onLeaseOver: "markUncertain", storedStatuses: () => true });
       for (const [kind, inner] of Object.entries({ misconfigured: {}, "key-missing": { header: "X-Key" } })) {
         const post = await listen(t, await adapter(created, options(inner), outer));
@@ -134,7 +134,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
       }
     });
 
-    test("a fail-closed inner layer reports an unstored result, in the custom format", async (t) => {
+    test("inner fail-closed reports not-stored", async (t) => {
       const client = new Claimlock({ endpoint: here.service.endpoint });
       const outer = options({ client, failOpen: true, problemBody: async ({ kind }) => ({ error: kind }) });
       const post = await listen(t, await adapter(() => client.close().then(created), options({ client }), outer));
@@ -147,7 +147,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
   });
 }
 
-test("fail-open routes share an outage and recover; fail-closed routes never bypass", async (t) => {
+test("only fail-open routes bypass an outage", async (t) => {
   const proxy = await TestProxy.start(here.service.endpoint);
   const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 1_000 });
   t.after(() => client.close().then(() => proxy.close()));
@@ -170,7 +170,7 @@ test("fail-open routes share an outage and recover; fail-closed routes never byp
   });
 });
 
-test("a 401 thrown by authentication after the middleware frees the key", async (t) => {
+test("a downstream 401 frees the key", async (t) => {
   const app = express()
     .set("env", "test")
     .use(idempotency(options({ onLeaseOver: "markUncertain" })));
@@ -181,7 +181,7 @@ test("a 401 thrown by authentication after the middleware frees the key", async 
   assert.deepEqual([(await post()).status, (await post({ headers: { "X-User": "anna" } })).status], [401, 200]);
 });
 
-test("Fastify without await protects later routes and earlier ones that opt in, after their authentication", async (t) => {
+test("Fastify: register without await", async (t) => {
   const preHandler = async (request: FastifyRequest, reply: FastifyReply) =>
     request.headers["x-user"] ? undefined : reply.code(401).send();
   const app = Fastify();
@@ -213,7 +213,7 @@ test("Fastify without await protects later routes and earlier ones that opt in, 
   }
 });
 
-test("a Fastify route that opts in outside the plugin's context fails instead of running unprotected", async (t) => {
+test("Fastify: opt-in outside the plugin fails", async (t) => {
   const optIn = { config: { idempotency: true } };
   const app = Fastify().post("/plain", created).all("/root", optIn, created);
   app.register(async (child) => child.post("/before", optIn, created));
@@ -233,12 +233,12 @@ test("a Fastify route that opts in outside the plugin's context fails instead of
   }
 });
 
-test("Fastify does not start with an unknown policy", async () => {
+test("Fastify: unknown policy fails", async () => {
   const app = Fastify().register(plugin, options({ onLeaseOver: "retry" as never }));
   await assert.rejects(async () => await app.ready(), BadOptions);
 });
 
-test("Hono sends the current value of headers set by earlier middleware", async () => {
+test("Hono: outer headers stay current", async () => {
   let requests = 0;
   const app = new Hono().use((c, next) => {
     c.header("X-Request", String(++requests));
@@ -256,7 +256,7 @@ test("Hono sends the current value of headers set by earlier middleware", async 
   ]);
 });
 
-test("a proxied response that fetch has decoded loses its Content-Encoding", async (t) => {
+test("a decoded body drops Content-Encoding", async (t) => {
   const upstream = await serve((_req, res) => res.setHeader("Content-Encoding", "gzip").end(gzipSync("done")));
   t.after(upstream.close);
   const route = withIdempotency(() => fetch(`http://127.0.0.1:${upstream.port}`), options());
@@ -266,7 +266,7 @@ test("a proxied response that fetch has decoded loses its Content-Encoding", asy
   }
 });
 
-test("a fetch handler's broken stream is not stored", async () => {
+test("fetch: broken stream is not stored", async () => {
   for (const maxResponse of [1, 100]) {
     const body = new ReadableStream({
       start: (controller) => controller.enqueue(Buffer.from("half")),
@@ -279,7 +279,7 @@ test("a fetch handler's broken stream is not stored", async () => {
   }
 });
 
-test("a fetch handler's scope may take fewer arguments than the handler", async () => {
+test("fetch: scope with fewer arguments", async () => {
   const common = { client: here.client, onLeaseOver: "takeOver" } as const;
   const handler = (_request: Request, user: string, id: number) => new Response(user + id);
   for (const route of [
@@ -291,7 +291,7 @@ test("a fetch handler's scope may take fewer arguments than the handler", async 
   }
 });
 
-test("a key set by earlier middleware is used unless one was sent", async (t) => {
+test("falls back to a middleware's key", async (t) => {
   const app = express().use((req, _res, next) => {
     req.headers["idempotency-key"] = "from-express";
     next();
@@ -311,7 +311,7 @@ test("a key set by earlier middleware is used unless one was sent", async (t) =>
   }
 });
 
-test("a Set from the fingerprint option is compared by content", async () => {
+test("fingerprints a Set by content", async () => {
   const post = async (key: string, value: unknown) =>
     (await withIdempotency(created, options({ fingerprint: () => value }))(keyed(key))).status;
   const [one, two] = [new Set([1]), new Set([2])];
@@ -319,7 +319,7 @@ test("a Set from the fingerprint option is compared by content", async () => {
   assert.deepEqual([await post("released", {}), await post("released", one)], [201, 201]);
 });
 
-test("Fastify's onSend ends the transaction of every response", async (t) => {
+test("Fastify: onSend ends each transaction", async (t) => {
   let [open, commits] = [0, 0];
   const app = Fastify()
     .register(plugin, options())

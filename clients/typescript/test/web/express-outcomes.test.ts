@@ -27,7 +27,7 @@ function protect(options: Partial<IdempotencyOptions<Request>> = {}): RequestHan
   } as IdempotencyOptions<Request>);
 }
 
-/** An application with one handler under the middleware, and what comes after it. */
+/** An application with one protected handler, followed by further middleware. */
 function app(options: Partial<IdempotencyOptions<Request>>, handler: RequestHandler, ...after: ErrorRequestHandler[]) {
   const made = express().set("env", "test");
   made.post("/", protect(options), handler);
@@ -37,22 +37,22 @@ function app(options: Partial<IdempotencyOptions<Request>>, handler: RequestHand
   return made;
 }
 
-describe("options that do not fit", () => {
+describe("invalid options", () => {
   const fits = { onLeaseOver: "takeOver", shared: true } as const;
   const bad: Record<string, [unknown, RegExp]> = {
     "no scope": [{ onLeaseOver: "takeOver" }, /scope/],
-    "a scope beside shared": [{ ...fits, scope: () => "a" }, /scope/],
+    "scope with shared": [{ ...fits, scope: () => "a" }, /scope/],
     "no onLeaseOver": [{ shared: true }, /onLeaseOver/],
     "an unknown onLeaseOver": [{ ...fits, onLeaseOver: "uncertain" }, /onLeaseOver/],
-    "a name that is not known": [{ ...fits, retentionMs: 1 }, /retentionMs/],
-    "storeAs alone": [{ ...fits, storeAs: () => 1 }, /restore/],
+    "an unknown option": [{ ...fits, retentionMs: 1 }, /retentionMs/],
+    "storeAs without restore": [{ ...fits, storeAs: () => 1 }, /restore/],
     "a misspelt method": [{ ...fits, methods: ["PSOT"] }, /PSOT/],
-    "methods that are no list": [{ ...fits, methods: "POST" }, /methods/],
-    "a lease of nothing": [{ ...fits, lease: 0 }, /lease/],
-    "a wait of less than nothing": [{ ...fits, wait: -1 }, /wait/],
+    "non-array methods": [{ ...fits, methods: "POST" }, /methods/],
+    "a zero lease": [{ ...fits, lease: 0 }, /lease/],
+    "a negative wait": [{ ...fits, wait: -1 }, /wait/],
   };
   for (const [name, [options, message]] of Object.entries(bad)) {
-    test(`${name} is told where the middleware is made`, () => {
+    test(`rejects ${name}`, () => {
       assert.throws(
         () => idempotency(options as IdempotencyOptions<Request>),
         (error) => error instanceof BadOptions && message.test(error.message),
@@ -60,7 +60,7 @@ describe("options that do not fit", () => {
     });
   }
 
-  test("the types ask for a scope, onLeaseOver, and a restore to each storeAs", () => {
+  test("types enforce required options", () => {
     const scope = (req: Request) => req.ip ?? "";
     idempotency({ scope, onLeaseOver: "takeOver" });
     idempotency({
@@ -70,22 +70,22 @@ describe("options that do not fit", () => {
       restore: (order) => ({ body: { order: order + 1 } }),
     });
     assert.throws(() => {
-      // @ts-expect-error whose key it is must be said.
+      // @ts-expect-error scope is required.
       idempotency({ onLeaseOver: "takeOver" });
     });
     assert.throws(() => {
-      // @ts-expect-error what becomes of it must be said.
+      // @ts-expect-error onLeaseOver is required.
       idempotency({ scope });
     });
     assert.throws(() => {
-      // @ts-expect-error what is stored must be made a response again.
+      // @ts-expect-error storeAs requires restore.
       idempotency({ scope, onLeaseOver: "takeOver", storeAs: () => 7 });
     });
   });
 });
 
-describe("a scope", () => {
-  test("that throws is answered by the application's error handler, and nothing is claimed", async () => {
+describe("scope", () => {
+  test("an error reaches the error handler", async () => {
     const scope = () => {
       throw Object.assign(new Error("who are you"), { status: 401 });
     };
@@ -98,10 +98,10 @@ describe("a scope", () => {
   });
 
   for (const [what, scope] of [
-    ["nothing", () => undefined],
-    ["no text", () => ""],
+    ["undefined", () => undefined],
+    ["an empty string", () => ""],
   ] as const) {
-    test(`that says ${what} is a defect, and the handler is not called`, async () => {
+    test(`${what} is misconfigured`, async () => {
       const errors: IdempotencyEvent<Request>[] = [];
       let runs = 0;
       const options = {
@@ -128,12 +128,12 @@ describe("a hook", () => {
     "that throws": () => {
       throw new Error("hook");
     },
-    "that is refused later": async () => {
+    "that rejects": async () => {
       throw new Error("hook");
     },
   };
   for (const [how, hook] of Object.entries(failing)) {
-    test(`${how} is a warning, and the request goes on`, async () => {
+    test(`${how} only warns`, async () => {
       const warnings: string[] = [];
       const onWarning = (warning: Error) => warnings.push(warning.message);
       process.on("warning", onWarning);
@@ -151,7 +151,7 @@ describe("a hook", () => {
     });
   }
 
-  test("is told whose key it was, and what for", async () => {
+  test("receives the scope and operation", async () => {
     const events: IdempotencyEvent<Request>[] = [];
     const scope = (req: Request) => String(req.get("x-user"));
     const options = { scope, shared: undefined, onClaimed: (event: IdempotencyEvent<Request>) => events.push(event) };
@@ -166,7 +166,7 @@ describe("a hook", () => {
 });
 
 describe("storeAs", () => {
-  test("that throws lets the response out, remembers that it is done, and is told", async () => {
+  test("an error still completes the key", async () => {
     const errors: unknown[] = [];
     const options: Partial<IdempotencyOptions<Request>> = {
       storeAs: () => {
@@ -184,7 +184,7 @@ describe("storeAs", () => {
     assert.match(String(errors[0]), /no reference/);
   });
 
-  test("is stored in place of the response, and restore makes it anew", async () => {
+  test("round-trips through restore", async () => {
     const storeAs = ({
       status,
       headers,
@@ -217,7 +217,7 @@ describe("storeAs", () => {
     assert.equal(second.headers["set-cookie"], undefined);
   });
 
-  test("of which restore makes nothing any more is gone; a restore that throws is the application's error", async () => {
+  test("empty or throwing restore", async () => {
     let isThrowing = false;
     const options: Partial<IdempotencyOptions<Request>> = {
       storeAs: () => 1,
@@ -239,8 +239,8 @@ describe("storeAs", () => {
   });
 });
 
-describe("a handler that throws", () => {
-  test("a status below 500 has answered: it is stored", async () => {
+describe("handler errors", () => {
+  test("a 4xx is stored", async () => {
     let runs = 0;
     const { port, close } = await serve(
       app(
@@ -259,7 +259,7 @@ describe("a handler that throws", () => {
     assert.deepEqual([first.status, second.status, second.isReplay, runs], [402, 402, true, 1]);
   });
 
-  test("a status below 500 has answered also a client that went away", async () => {
+  test("a 4xx is stored after a disconnect", async () => {
     const goOn = gate();
     let runs = 0;
     const { port, close } = await serve(
@@ -288,7 +288,7 @@ describe("a handler that throws", () => {
     assert.deepEqual([second.isReplay, runs], [true, 1]);
   });
 
-  test("NoEffect lets the next request do it, though an operator would have to decide", async () => {
+  test("NoEffect overrides markUncertain", async () => {
     const seen: unknown[] = [];
     const { port, close } = await serve(
       app(
@@ -312,7 +312,7 @@ describe("a handler that throws", () => {
     assert.deepEqual(seen, [false, false]);
   });
 
-  test("the NoEffect of nested work does not free the request's key", async () => {
+  test("nested NoEffect keeps the key", async () => {
     const declined = new NoEffect("no");
     const errors: unknown[] = [];
     const { port, close } = await serve(
@@ -332,7 +332,7 @@ describe("a handler that throws", () => {
     assert.deepEqual([statuses, errors], [[500, 409], [declined]]);
   });
 
-  test("after it has begun to write breaks off the connection, and the next request does it", async () => {
+  test("a mid-write error allows a retry", async () => {
     let runs = 0;
     const { port, close } = await serve(
       app(
@@ -359,8 +359,8 @@ describe("a handler that throws", () => {
   });
 });
 
-describe("headers that others have set", () => {
-  test("are not stored: each response has those of its own", async () => {
+describe("response headers", () => {
+  test("outer headers are not stored", async () => {
     let requests = 0;
     const made = express();
     made.use((req, res, next) => {
@@ -386,7 +386,7 @@ describe("headers that others have set", () => {
     assert.deepEqual([third.status, ...of(third)], [422, "3", "https://c", "outside"]);
   });
 
-  test("a filter stores what is not stored by default, and leaves out what is", async () => {
+  test("a filter overrides the defaults", async () => {
     const asked: [string, boolean][] = [];
     const responseHeaders = (name: string, byDefault: boolean) => {
       asked.push([name, byDefault]);
@@ -418,7 +418,7 @@ describe("compression", () => {
   const text = "compress me ".repeat(1000);
   const handler: RequestHandler = (_req, res) => void res.type("text/plain").send(text);
 
-  test("before the middleware compresses each response for its own client", async () => {
+  test("outer: negotiated per client", async () => {
     const made = express();
     made.use(compression());
     made.post("/", protect(), handler);
@@ -433,7 +433,7 @@ describe("compression", () => {
     assert.deepEqual([third.isReplay, gunzipSync(third.bytes).toString()], [true, text]);
   });
 
-  test("after the middleware is stored as it was sent", async () => {
+  test("inner: stored as sent", async () => {
     const made = express();
     made.post("/", protect(), compression(), handler);
     const { port, close } = await serve(made);
@@ -447,11 +447,11 @@ describe("compression", () => {
   });
 });
 
-test("a response that the service does not take is sent, and remembered as done", async () => {
+test("a rejected response still completes", async () => {
   const errors: string[] = [];
   const { port, close } = await serve(
     app({ onStoreError: ({ outcome }) => errors.push(outcome) }, (_req, res) => {
-      // More headers than the service stores.
+      // More headers than the server stores.
       res.set("X-Large", "x".repeat(10_000)).set("X-Larger", "x".repeat(30_000)).status(201).end("made");
     }),
   );

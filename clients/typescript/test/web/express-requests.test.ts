@@ -19,7 +19,7 @@ function protect(options: Partial<IdempotencyOptions<Request>> = {}): RequestHan
   } as IdempotencyOptions<Request>);
 }
 
-/** An application of these layers that answers with what its handler has of the body. */
+/** An application with these layers that echoes the body its handler sees. */
 function app(...layers: RequestHandler[]): Express {
   const made = express();
   made.post(/.*/, ...layers, async (req: Request, res: Response) => {
@@ -46,7 +46,7 @@ const raw = express.raw({ limit: LIMIT, type: () => true });
 const form = express.urlencoded({ extended: true });
 const big = JSON.stringify({ text: "x".repeat(400_000) });
 
-describe("a body reaches the handler, whether the middleware is before its parser or after", () => {
+describe("body parser order", () => {
   const kinds: Record<string, { parser?: RequestHandler; type: string; body: string | Buffer; seen: unknown }> = {
     JSON: { parser: json, type: "application/json", body: '{"b":1,"a":[2]}', seen: { b: 1, a: [2] } },
     "large JSON": { parser: json, type: "application/json", body: big, seen: JSON.parse(big) },
@@ -74,7 +74,7 @@ describe("a body reaches the handler, whether the middleware is before its parse
         await close();
         assert.deepEqual(JSON.parse(first.text).body, seen);
         assert.deepEqual([second.isReplay, second.text], [true, first.text]);
-        // White space in JSON does not matter where the service can tell; of a large body it gets a digest of the bytes.
+        // The server ignores JSON whitespace, except in a large body, which is sent as a digest of its bytes.
         const isSame = kind === "JSON" || (kind === "large JSON" && !isBefore);
         assert.equal(third.status, isSame ? 200 : 422);
       });
@@ -82,7 +82,7 @@ describe("a body reaches the handler, whether the middleware is before its parse
   }
 });
 
-test("a multipart upload reaches multer through the middleware, and another file is another request", async () => {
+test("multer uploads are compared", async () => {
   const { port, close } = await serve(app(protect(), multer().any()));
   const key = randomUUID();
   const upload = (content: Buffer) => {
@@ -101,7 +101,7 @@ test("a multipart upload reaches multer through the middleware, and another file
   assert.equal(kindOf(third), "mismatch");
 });
 
-test("no body is a body like any other", async () => {
+test("a request without a body", async () => {
   for (const layers of [
     [protect(), json],
     [json, protect()],
@@ -116,7 +116,7 @@ test("no body is a body like any other", async () => {
   }
 });
 
-test("an empty chunked body is no body", async () => {
+test("an empty chunked body", async () => {
   const { port, close } = await serve(app(protect(), json));
   const key = randomUUID();
   const chunked = { ...JSON_TYPE, "Transfer-Encoding": "chunked" };
@@ -126,7 +126,7 @@ test("an empty chunked body is no body", async () => {
   assert.deepEqual([first.status, second.isReplay], [200, true]);
 });
 
-test("req.rawBody is compared where it was kept, also behind a parser", async () => {
+test("req.rawBody is compared", async () => {
   const keeping = express.json({
     verify: (req, _res, bytes) => {
       (req as { rawBody?: Buffer }).rawBody = bytes;
@@ -134,14 +134,14 @@ test("req.rawBody is compared where it was kept, also behind a parser", async ()
   });
   const { port, close } = await serve(app(keeping, protect()));
   const key = randomUUID();
-  // Parsed, these are the same; to the service they are not, as the second is no I-JSON.
+  // These parse to the same value, but differ for the server because the second is not I-JSON.
   const first = await send(port, { key, headers: JSON_TYPE, body: '{"a":1}' });
   const second = await send(port, { key, headers: JSON_TYPE, body: '{"a":0,"a":1}' });
   await close();
   assert.deepEqual([first.status, kindOf(second)], [200, "mismatch"]);
 });
 
-test("a body over maxBody is refused before the handler, one of exactly that size is not", async () => {
+test("maxBody boundary", async () => {
   const { port, close } = await serve(app(protect({ maxBody: 1000 }), raw));
   const first = await send(port, { body: "x".repeat(1000) });
   const second = await send(port, { body: "x".repeat(1001) });
@@ -151,7 +151,7 @@ test("a body over maxBody is refused before the handler, one of exactly that siz
   assert.equal(second.headers.connection, "close");
 });
 
-test("chosen parts make the fingerprint, and the body is not read for it", async () => {
+test("a custom fingerprint skips the body", async () => {
   let readBefore: unknown;
   const fingerprint = (req: Request) => {
     readBefore = req.readableDidRead;
@@ -166,7 +166,7 @@ test("chosen parts make the fingerprint, and the body is not read for it", async
   assert.deepEqual([first.status, second.isReplay, third.status, readBefore], [200, true, 422, false]);
 });
 
-test("the operation is the whole path with its query, also on a router that is mounted", async () => {
+test("the operation is path and query", async () => {
   const router = express.Router();
   router.use(protect());
   router.post("/pay", (req, res) => void res.json({ seen: req.url }));
@@ -183,7 +183,7 @@ test("the operation is the whole path with its query, also on a router that is m
   assert.deepEqual(statuses, [200, 200, 422, 422]);
 });
 
-test("an operation of one's own lets other paths be the same", async () => {
+test("a custom operation spans paths", async () => {
   const { port, close } = await serve(app(protect({ operation: async () => "pay" })));
   const key = randomUUID();
   const first = await send(port, { key, path: "/a" });
@@ -192,7 +192,7 @@ test("an operation of one's own lets other paths be the same", async () => {
   assert.deepEqual([first.status, second.isReplay], [200, true]);
 });
 
-test("a header of another name holds the key", async () => {
+test("a custom key header", async () => {
   const { port, close } = await serve(app(protect({ header: "X-Request-Key" })));
   const headers = { "x-request-key": randomUUID() };
   const first = await send(port, { key: undefined, headers });

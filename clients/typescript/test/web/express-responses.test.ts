@@ -21,7 +21,7 @@ const file = join(tmpdir(), `claimlock-${process.pid}.txt`);
 await writeFile(file, "a file\n".repeat(20_000));
 after(() => rm(file));
 
-/** An application that has a handler twice: at /bare as Express serves it, at / under the middleware. */
+/** Serves a handler twice: unprotected at /bare, and behind the middleware at /. */
 function app(handler: Handler, more: { maxResponse?: number; onClaimed?: () => void } = {}): Express {
   // With no header set before, Node writes those of `writeHead` as they are given.
   const made = express().disable("x-powered-by");
@@ -30,7 +30,7 @@ function app(handler: Handler, more: { maxResponse?: number; onClaimed?: () => v
   return made;
 }
 
-/** What of a response is the same however it is framed. */
+/** The parts of a response that do not depend on its framing. */
 function essence({ status, headers, text }: Answer, ...without: string[]): object {
   const of = { ...headers };
   for (const name of ["date", "connection", "keep-alive", "transfer-encoding", "content-length", ...without]) {
@@ -43,7 +43,7 @@ const WAYS: Record<string, Handler> = {
   json: (_req, res) => res.status(201).json({ order: 1, text: "ünïcode" }),
   "send of text": (_req, res) => res.send("some text"),
   "send of bytes": (_req, res) => res.send(Buffer.from([0, 255, 10])),
-  "send with a status set at last": (_req, res) => {
+  "send with a late status": (_req, res) => {
     res.type("text/plain");
     res.statusCode = 202;
     res.send("late");
@@ -52,7 +52,7 @@ const WAYS: Record<string, Handler> = {
   redirect: (_req, res) => res.redirect(303, "/elsewhere"),
   jsonp: (_req, res) => res.jsonp({ a: 1 }),
   "end alone": (_req, res) => res.end(),
-  "end with text of another encoding": (_req, res) => res.end("w7w=", "base64"),
+  "end with base64": (_req, res) => res.end("w7w=", "base64"),
   "write and end": (_req, res) => {
     res.write("one,");
     res.write(Buffer.from("two,"));
@@ -60,7 +60,7 @@ const WAYS: Record<string, Handler> = {
     res.end("four");
   },
   "writeHead with an object": (_req, res) => res.writeHead(201, { "X-One": "1", "X-Many": ["a", "b"] }).end("made"),
-  "writeHead over headers that are set": (_req, res) => {
+  "writeHead overriding headers": (_req, res) => {
     res.setHeader("X-One", "set");
     res.setHeader("X-Two", "set");
     res.writeHead(200, { "x-one": "written" }).end("made");
@@ -96,7 +96,7 @@ const WAYS: Record<string, Handler> = {
     res.uncork();
     res.end("c");
   },
-  "a Content-Length of its own": (_req, res) => {
+  "explicit Content-Length": (_req, res) => {
     res.setHeader("Content-Length", 4);
     res.write("four");
     res.end();
@@ -105,7 +105,7 @@ const WAYS: Record<string, Handler> = {
   "not modified": (_req, res) => res.status(304).set("ETag", '"1"').end(),
 };
 
-describe("what a handler writes goes out as it would without the middleware, and is replayed", () => {
+describe("passthrough and replay", () => {
   for (const [way, handler] of Object.entries(WAYS)) {
     test(way, async () => {
       const { port, close } = await serve(app(handler));
@@ -126,7 +126,7 @@ describe("what a handler writes goes out as it would without the middleware, and
   }
 });
 
-test("a status message goes out with the first response", async () => {
+test("sends the status message", async () => {
   const { port, close } = await serve(app((_req, res) => res.writeHead(200, "Fine", { "X-One": "1" }).end()));
   const first = await send(port);
   await close();
@@ -134,7 +134,7 @@ test("a status message goes out with the first response", async () => {
   assert.equal(first.headers["x-one"], "1");
 });
 
-test("trailers go out with the first response", async () => {
+test("sends trailers", async () => {
   const handler: Handler = (_req, res) => {
     res.setHeader("Trailer", "X-Sum");
     res.write("body");
@@ -151,7 +151,7 @@ test("trailers go out with the first response", async () => {
   assert.equal(second.headers.trailer, undefined);
 });
 
-test("a HEAD request under the middleware has no body, first or replayed", async () => {
+test("HEAD responses have no body", async () => {
   const made = express();
   const options = { client: here.client, shared: true, onLeaseOver: "takeOver", methods: ["HEAD"] } as const;
   made.head("/", idempotency(options), (_req, res) => void res.set("X-One", "1").send("a body"));
@@ -164,7 +164,7 @@ test("a HEAD request under the middleware has no body, first or replayed", async
   assert.deepEqual([second.status, second.isReplay, second.headers["x-one"]], [200, true, "1"]);
 });
 
-test("a handler sees its response as it would without the middleware", async () => {
+test("response state matches plain Express", async () => {
   const seen: Record<string, unknown[]> = { "/bare": [], "/": [] };
   const handler: Handler = async (req, res) => {
     const note = (what: string) => seen[req.path]?.push([what, res.headersSent, res.writableEnded, res.destroyed]);
@@ -192,7 +192,7 @@ test("a handler sees its response as it would without the middleware", async () 
   assert.deepEqual(seen["/"], seen["/bare"]);
 });
 
-test("what is written after the end is refused while the response is being stored", async () => {
+test("rejects a write after end", async () => {
   const codes: unknown[] = [];
   const handler: Handler = (_req, res) => {
     res.on("error", (error: NodeJS.ErrnoException) => codes.push(error.code));
@@ -209,7 +209,7 @@ test("what is written after the end is refused while the response is being store
   assert.deepEqual(codes, ["ERR_STREAM_WRITE_AFTER_END", "ERR_STREAM_WRITE_AFTER_END"]);
 });
 
-test("what cannot be written is refused at once", async () => {
+test("rejects an invalid write at once", async () => {
   const handler: Handler = (_req, res) => {
     assert.throws(() => res.write(7 as unknown as string), { code: "ERR_INVALID_ARG_TYPE" });
     assert.throws(() => res.write(null as unknown as string), { code: "ERR_STREAM_NULL_VALUES" });
@@ -223,7 +223,7 @@ test("what cannot be written is refused at once", async () => {
   assert.deepEqual([first.status, first.text], [200, "fine"]);
 });
 
-test("a buffer that is used again after its callback is stored as it was written", async () => {
+test("copies a reused buffer", async () => {
   const handler: Handler = async (_req, res) => {
     const buffer = Buffer.alloc(3);
     for (const text of ["one", "two"]) {
@@ -239,10 +239,10 @@ test("a buffer that is used again after its callback is stored as it was written
   assert.equal(text, "onetwo");
 });
 
-describe("a response over the limit", () => {
+describe("an oversized response", () => {
   const size = 8 * 1024 * 1024;
 
-  test("is passed on with the backpressure of a client that does not read", async () => {
+  test("respects backpressure", async () => {
     let written = 0;
     const handler: Handler = async (_req, res) => {
       for (; written < size; written += 64 * 1024) {
@@ -273,7 +273,7 @@ describe("a response over the limit", () => {
     );
   });
 
-  test("calls back for each write, so that a handler that waits for it goes on", async () => {
+  test("calls each write callback", async () => {
     const handler: Handler = async (_req, res) => {
       for (let at = 0; at < 40; at += 1) {
         await new Promise((resolve) => res.write(String(at % 10), resolve));
@@ -286,7 +286,7 @@ describe("a response over the limit", () => {
     assert.equal(first.text, `${"0123456789".repeat(4)}!`);
   });
 
-  test("keeps a Content-Length and a status message of its own", async () => {
+  test("keeps length and status message", async () => {
     const handler: Handler = (_req, res) => {
       res.writeHead(200, "Big", { "Content-Length": 3000 });
       res.write("x".repeat(1500));
@@ -299,7 +299,7 @@ describe("a response over the limit", () => {
   });
 });
 
-test("one connection serves first responses, replays, problems and refused bodies after one another", async () => {
+test("keep-alive across all outcomes", async () => {
   const sockets = new Set<number | undefined>();
   const made = app((_req, res) => res.status(201).json({ made: true }));
   const { port, close } = await serve(made);
@@ -328,7 +328,7 @@ test("one connection serves first responses, replays, problems and refused bodie
   assert.equal(sockets.size, 1);
 });
 
-test("requests that are pipelined on one connection are answered in order, the slowest first", async () => {
+test("pipelined responses stay in order", async () => {
   const { port, close } = await serve(
     app((req, res) => void setTimeout(() => res.end(`for ${req.query.at}.`), 100 - 20 * Number(req.query.at))),
   );
@@ -348,7 +348,7 @@ test("requests that are pipelined on one connection are answered in order, the s
   assert.deepEqual(received.match(/for \d/g), ["for 0", "for 1", "for 2", "for 3"]);
 });
 
-describe("a client that hangs up", () => {
+describe("client disconnects", () => {
   const ways: Record<string, (res: Response) => unknown> = {
     json: (res) => res.json({ done: true }),
     sendFile: (res) => res.sendFile(file),
@@ -360,7 +360,7 @@ describe("a client that hangs up", () => {
     },
   };
   for (const [way, respond] of Object.entries(ways)) {
-    test(`does not keep a handler that answers by ${way} from being stored`, async () => {
+    test(`stores a response sent by ${way}`, async () => {
       const goOn = gate();
       let runs = 0;
       let closes = 0;
@@ -390,7 +390,7 @@ describe("a client that hangs up", () => {
     });
   }
 
-  test("in the middle of a piped response does not keep it from being stored", async () => {
+  test("stores a piped response", async () => {
     const goOn = gate();
     let runs = 0;
     const handler: Handler = (_req, res) => {
@@ -422,7 +422,7 @@ describe("a client that hangs up", () => {
     pipe: (res: Response) => Readable.from(endless()).pipe(res),
     pipeline: (res: Response) => pipeline(Readable.from(endless()), res),
   })) {
-    test(`in the middle of a response over the limit, by ${way}, leaves the work done`, async () => {
+    test(`completes if oversized: ${way}`, async () => {
       let runs = 0;
       const { port, close } = await serve(
         app(
@@ -448,7 +448,7 @@ describe("a client that hangs up", () => {
     });
   }
 
-  test("and takes what was piped to it along, leaves the work done", async () => {
+  test("completes if the source is destroyed", async () => {
     let runs = 0;
     const handler: Handler = (req, res) => {
       runs += 1;
@@ -471,7 +471,7 @@ describe("a client that hangs up", () => {
     assert.deepEqual([second.status, runs], [409, 1]);
   });
 
-  test("while it waits for another request leaves nothing behind", async () => {
+  test("a waiter leaks nothing", async () => {
     const goOn = gate();
     let runs = 0;
     const made = express();
@@ -499,7 +499,7 @@ describe("a client that hangs up", () => {
   });
 });
 
-test("a handler that destroys its response leaves the claim to the next request", async () => {
+test("a destroyed response allows a retry", async () => {
   let runs = 0;
   const { port, close } = await serve(
     app((_req, res) => {

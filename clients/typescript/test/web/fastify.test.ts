@@ -22,7 +22,7 @@ function defaults(): IdempotencyPluginOptions & { shared: true } {
   return { client: here.client, shared: true, onLeaseOver: "takeOver" };
 }
 
-/** An application that is set up, and listens. */
+/** Configures and starts an application. */
 async function listening(
   setUp: (app: FastifyInstance) => unknown,
   app: FastifyInstance = Fastify(),
@@ -32,7 +32,7 @@ async function listening(
   return { app, port: (app.server.address() as AddressInfo).port };
 }
 
-/** One that has a handler twice: at /bare, and at / under the plugin. */
+/** Serves a handler twice: unprotected at /bare, and behind the plugin at /. */
 function twice(handler: RouteHandlerMethod): Promise<{ app: FastifyInstance; port: number }> {
   return listening(async (app) => {
     app.post("/bare", handler);
@@ -49,7 +49,7 @@ function essence({ status, headers, text }: Answer, ...without: string[]): objec
   return { status, headers: of, text };
 }
 
-describe("what a handler sends goes out as it would without the plugin, and is replayed", () => {
+describe("passthrough and replay", () => {
   const ways: Record<string, RouteHandlerMethod> = {
     "a value that is returned": async () => ({ order: 1, text: "ünïcode" }),
     "reply.send of an object": (_request, reply) => reply.code(201).header("X-One", "1").send({ order: 1 }),
@@ -85,7 +85,7 @@ describe("what a handler sends goes out as it would without the plugin, and is r
   }
 });
 
-test("hooks see every response, but transform only the first", async () => {
+test("hooks transform only the original", async () => {
   let sends = 0;
   const responses: number[] = [];
   const { app, port } = await listening(async (app) => {
@@ -109,7 +109,7 @@ test("hooks see every response, but transform only the first", async () => {
   assert.deepEqual(responses, [200, 200, 422]);
 });
 
-test("headers of hooks before the plugin are on every response, and not stored", async () => {
+test("outer hook headers are not stored", async () => {
   let requests = 0;
   const { app, port } = await listening(async (app) => {
     app.addHook("onRequest", async (_request, reply) => {
@@ -136,7 +136,7 @@ test("headers of hooks before the plugin are on every response, and not stored",
 describe("bodies", () => {
   const handler = async (request: FastifyRequest) => ({ body: request.body });
 
-  test("JSON is parsed for the handler, and compared in canonical form", async () => {
+  test("JSON is compared canonically", async () => {
     const { app, port } = await twice(handler);
     const key = randomUUID();
     const headers = { "Content-Type": "application/json" };
@@ -148,7 +148,7 @@ describe("bodies", () => {
     assert.deepEqual([second.isReplay, kindOf(third)], [true, "mismatch"]);
   });
 
-  test("a large one is told from another by its last byte", async () => {
+  test("large bodies are compared in full", async () => {
     const { app, port } = await listening(
       async (app) => {
         await app.register(idempotency, defaults());
@@ -171,7 +171,7 @@ describe("bodies", () => {
     assert.deepEqual([second.isReplay, kindOf(third)], [true, "mismatch"]);
   });
 
-  test("a multipart upload is read by the handler, after the plugin has read it", async () => {
+  test("multipart reaches the handler", async () => {
     const { app, port } = await listening(async (app) => {
       await app.register(multipart);
       await app.register(idempotency, defaults());
@@ -194,7 +194,7 @@ describe("bodies", () => {
     assert.deepEqual([second.isReplay, kindOf(third)], [true, "mismatch"]);
   });
 
-  test("one over maxBody is refused, one that Fastify refuses makes no claim", async () => {
+  test("rejected bodies claim no key", async () => {
     let claims = 0;
     const { app, port } = await listening(async (app) => {
       await app.register(idempotency, { ...defaults(), maxBody: 1000, onClaimed: () => (claims += 1) });
@@ -210,7 +210,7 @@ describe("bodies", () => {
     assert.deepEqual([refused.status, malformed.status, claims], [413, 400, 0]);
   });
 
-  test("what does not fit the route's schema makes no claim", async () => {
+  test("schema failures claim no key", async () => {
     let claims = 0;
     const schema = { body: { type: "object", required: ["item"], properties: { item: { type: "string" } } } };
     const { app, port } = await listening(async (app) => {
@@ -227,7 +227,7 @@ describe("bodies", () => {
 });
 
 describe("routes", () => {
-  test("of the scope alone are protected, but for those that say no", async () => {
+  test("honour plugin scope and opt-out", async () => {
     const { app, port } = await listening(async (app) => {
       app.post("/outside", async () => "open");
       await app.register(async (scope) => {
@@ -246,7 +246,7 @@ describe("routes", () => {
     assert.deepEqual([statuses, read.text], [[200, 400, 200], "{}"]);
   });
 
-  test("have options of their own over those of the plugin", async () => {
+  test("override plugin options", async () => {
     const { app, port } = await listening(async (app) => {
       await app.register(idempotency, { ...defaults(), global: false });
       app.post("/not", async () => "open");
@@ -275,7 +275,7 @@ describe("routes", () => {
     );
   });
 
-  test("with options that do not fit are told when they are declared", async () => {
+  test("reject invalid options early", async () => {
     const app = Fastify();
     await app.register(idempotency, { client: here.client, onLeaseOver: "takeOver" });
     assert.throws(() => app.post("/", async () => ""), BadOptions);
@@ -283,7 +283,7 @@ describe("routes", () => {
     await app.close();
   });
 
-  test("find out whose request it is before the plugin asks", async () => {
+  test("authenticate before the claim", async () => {
     const { app, port } = await listening(async (app) => {
       const scope = (request: FastifyRequest) => (request as { user?: string }).user ?? "";
       await app.register(idempotency, { client: here.client, onLeaseOver: "takeOver", scope });
@@ -298,17 +298,17 @@ describe("routes", () => {
   });
 });
 
-describe("a handler that throws", () => {
+describe("handler errors", () => {
   for (const [how, handler] of Object.entries({
-    "at once": () => {
+    "a throw": () => {
       throw new Error("oh");
     },
-    later: async () => {
+    "a rejection": async () => {
       throw new Error("oh");
     },
-    "by sending an error": (_request: FastifyRequest, reply: FastifyReply) => reply.send(new Error("oh")),
+    "a sent error": (_request: FastifyRequest, reply: FastifyReply) => reply.send(new Error("oh")),
   }) as [string, RouteHandlerMethod][]) {
-    test(`${how} is not stored, even where its status would be`, async () => {
+    test(`${how} is never stored`, async () => {
       let runs = 0;
       const { app, port } = await listening(async (app) => {
         await app.register(idempotency, { ...defaults(), storedStatuses: () => true });
@@ -324,7 +324,7 @@ describe("a handler that throws", () => {
     });
   }
 
-  test("is heard of also where an error handler of the application answers", async () => {
+  test("are seen despite an error handler", async () => {
     const seen: unknown[] = [];
     const { app, port } = await listening(async (app) => {
       app.setErrorHandler(async (_error, _request, reply) => reply.code(418).send("mapped"));
@@ -344,7 +344,7 @@ describe("a handler that throws", () => {
     assert.deepEqual([first.status, second.text, seen], [418, "done", [false, false]]);
   });
 
-  test("a status below 500 has answered: it is stored", async () => {
+  test("a 4xx is stored", async () => {
     const { app, port } = await twice(async () => {
       throw Object.assign(new Error("declined"), { statusCode: 402 });
     });
@@ -356,7 +356,7 @@ describe("a handler that throws", () => {
   });
 });
 
-test("a stream that fails in the middle is not stored", async () => {
+test("a broken stream is not stored", async () => {
   let runs = 0;
   const { app, port } = await twice(async (_request, reply) => {
     runs += 1;
@@ -370,7 +370,7 @@ test("a stream that fails in the middle is not stored", async () => {
     return reply.send(Readable.from(parts()));
   });
   const key = randomUUID();
-  // Nothing of it is out yet: Fastify answers, or breaks off as it would without the plugin.
+  // Nothing has been sent yet, so Fastify responds or disconnects as it would without the plugin.
   await send(port, { key }).then(
     ({ status }) => assert.equal(status, 500),
     (error) => assert.equal(error.code, "ECONNRESET"),
@@ -383,7 +383,7 @@ test("a stream that fails in the middle is not stored", async () => {
   assert.deepEqual([second.text, runs], ["half and half", 2]);
 });
 
-test("a client that hangs up does not keep a handler from being stored", async () => {
+test("stores after a disconnect", async () => {
   const goOn = gate();
   let runs = 0;
   const { app, port } = await twice(async () => {
@@ -409,7 +409,7 @@ test("a client that hangs up does not keep a handler from being stored", async (
   assert.deepEqual([second.text, second.isReplay, runs], ["done", true, 1]);
 });
 
-test("app.inject works under the plugin", async () => {
+test("supports app.inject", async () => {
   const app = Fastify();
   await app.register(idempotency, defaults());
   app.post("/", async (request) => ({ body: request.body }));
@@ -424,7 +424,7 @@ test("app.inject works under the plugin", async () => {
   assert.equal(third.statusCode, 422);
 });
 
-test("HTTP/2 is served under the plugin", async () => {
+test("supports HTTP/2", async () => {
   const app = Fastify({ http2: true });
   await app.register(idempotency, { ...defaults(), maxResponse: 10_000 } as never);
   app.post("/", async (request) => ({ body: request.body }));

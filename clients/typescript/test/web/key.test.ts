@@ -2,9 +2,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { headerValues, MalformedKey, parseKey } from "../../src/http/key.js";
 
-test("no header is no key", () => assert.equal(parseKey([]), undefined));
+test("missing header", () => assert.equal(parseKey([]), undefined));
 
-test("a quoted key is a string of RFC 8941, with its escapes undone and its parameters ignored", () => {
+test("quoted keys follow RFC 8941", () => {
   const keys: Record<string, string> = {
     '"foo bar"': "foo bar",
     '"   "': "   ",
@@ -19,7 +19,7 @@ test("a quoted key is a string of RFC 8941, with its escapes undone and its para
   }
 });
 
-test("a bare key is any printable ASCII but what structured fields are made of", () => {
+test("bare key characters", () => {
   const allowed = Array.from({ length: 0x7e - 0x21 + 1 }, (_, at) => String.fromCharCode(0x21 + at)).filter(
     (character) => !'",;\\'.includes(character),
   );
@@ -30,7 +30,7 @@ test("a bare key is any printable ASCII but what structured fields are made of",
   assert.equal(parseKey(["x".repeat(255)])?.length, 255);
 });
 
-test("what is neither is malformed", () => {
+test("malformed keys", () => {
   const malformed = [
     "",
     '""',
@@ -64,9 +64,9 @@ test("what is neither is malformed", () => {
   }
 });
 
-test("each time that a header was sent counts, in whatever case its name was written", () => {
+test("repeated headers in any case", () => {
   const raw = ["Idempotency-Key", "a", "Host", "b", "idempotency-KEY", "c"];
   assert.deepEqual(headerValues(raw, "idempotency-key"), ["a", "c"]);
-  // A value is not taken for a name.
+  // A header value is not mistaken for a name.
   assert.deepEqual(headerValues(["Host", "Idempotency-Key", "X", "a"], "Idempotency-Key"), []);
 });

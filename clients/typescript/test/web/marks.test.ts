@@ -101,7 +101,7 @@ test("withIdempotency can wrap a router", async (t) => {
 });
 
 for (const use of ["key", "fencingToken", "downstreamKey", "saveCheckpoint"] as const) {
-  test(`an interceptor that fails after using ${use} blocks the key`, async (t) => {
+  test(`interceptor error after ${use} blocks the key`, async (t) => {
     const intercept: NestInterceptor["intercept"] = async (context) => {
       const claim = context.switchToHttp().getRequest().idempotency;
       await (use === "key" || use === "fencingToken" ? claim[use] : claim[use]("paid"));
@@ -116,7 +116,7 @@ for (const use of ["key", "fencingToken", "downstreamKey", "saveCheckpoint"] as 
   });
 }
 
-test("NestJS does not start with a mark that protects nothing", async () => {
+test("NestJS rejects an ineffective mark", async () => {
   class Resolver {
     @Idempotent(options()) pay() {}
   }

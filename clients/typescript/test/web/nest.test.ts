@@ -91,7 +91,7 @@ async function serve(
 
 for (const [platform, adapter] of Object.entries(platforms)) {
   describe(`on ${platform}`, () => {
-    test("what a handler returns is replayed with its status and headers", async () => {
+    test("replays status, headers and body", async () => {
       @Controller()
       class Orders {
         runs = 0;
@@ -134,7 +134,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       assert.deepEqual([other.status, JSON.parse(other.text)], [201, { isProtected: false }]);
     });
 
-    test("other interceptors make the response once, and a replay is not made again", async () => {
+    test("replays are not transformed twice", async () => {
       class Envelope implements NestInterceptor {
         intercept(_context: ExecutionContext, next: CallHandler) {
           return next.handle().pipe(map((data) => ({ data })));
@@ -161,7 +161,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       }
     });
 
-    test("a handler that answers by itself, or redirects, is replayed", async () => {
+    test("replays manual responses and redirects", async () => {
       type Raw = { statusCode: number; setHeader(n: string, v: string): void; end(text: string): void };
       @Controller()
       @Idempotent()
@@ -194,7 +194,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       await close();
     });
 
-    test("an HttpException below 500 is an answer that is stored, by whatever filter it is made; others are not", async () => {
+    test("stores only HttpExceptions below 500", async () => {
       @Catch(HttpException)
       class Filter implements ExceptionFilter {
         catch(error: HttpException, host: { switchToHttp(): { getResponse(): never } }) {
@@ -230,7 +230,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       ]);
     });
 
-    test("NoEffect leaves the claim to the next request though an operator would have to decide", async () => {
+    test("NoEffect overrides markUncertain", async () => {
       @Controller()
       class Orders {
         runs = 0;
@@ -252,7 +252,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       assert.deepEqual(statuses, [500, 201]);
     });
 
-    test("the scope is of the user that a guard found, and a guard that refuses is before any claim", async () => {
+    test("guards run before scope and claim", async () => {
       @Injectable()
       class Users implements CanActivate {
         canActivate(context: ExecutionContext) {
@@ -286,7 +286,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       ]);
     });
 
-    test("an Observable's result is stored although the client has disconnected", async (t) => {
+    test("stores an Observable after disconnect", async (t) => {
       const [started, closed] = [gate(), gate()];
       @Controller()
       class Orders {
@@ -308,7 +308,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       assert.deepEqual([retry.text, retry.isReplay], ["127.0.0.1", true]);
     });
 
-    test("a GET handler of a protected controller is left alone", async () => {
+    test("GET handlers are unprotected", async () => {
       @Controller()
       @Idempotent()
       class Orders {
@@ -323,7 +323,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       assert.deepEqual([answer.status, answer.text], [200, '{"read":true}']);
     });
 
-    test("a handler that is @Locked() works alone, and whoever comes meanwhile is told when to try again", async () => {
+    test("a busy @Locked() sends Retry-After", async () => {
       const goOn = gate();
       const seen: unknown[] = [];
       @Controller()
@@ -346,7 +346,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       assert.match(String(second.headers["retry-after"]), /^[1-9]\d*$/);
       goOn.open();
       assert.equal((await first).status, 201);
-      // Nothing of it was run: no operator has to decide.
+      // The handler never ran, so the claim is not uncertain.
       assert.equal((await send(port, { path: "/7", key })).status, 201);
       await close();
       assert.deepEqual(seen[0], ["7", `order-${platform}-7`, true]);
@@ -360,7 +360,7 @@ describe("@Locked()", () => {
     return { service: app.get(provider) as InstanceType<T>, app, close };
   }
 
-  test("methods of providers get the lock after their arguments, and release it when they are through", async () => {
+  test("injects and releases the lock", async () => {
     @Injectable()
     class Stock {
       @Locked((item: string, _count: number) => `stock-${item}`, { lease: 5_000 })
@@ -387,7 +387,7 @@ describe("@Locked()", () => {
     assert.equal(currentLock(), undefined);
   });
 
-  test("only one of many runs at a time", async () => {
+  test("runs one call at a time", async () => {
     @Injectable()
     class Stock {
       running = 0;
@@ -407,7 +407,7 @@ describe("@Locked()", () => {
     assert.equal(service.most, 1);
   });
 
-  test("what the method throws comes out, and the lock is free again", async () => {
+  test("rethrows and releases", async () => {
     @Injectable()
     class Stock {
       @Locked("thrown")
@@ -421,7 +421,7 @@ describe("@Locked()", () => {
     await close();
   });
 
-  test("without the module says what is missing", async () => {
+  test("reports a missing module", async () => {
     class Stock {
       @Locked("anything")
       async take(): Promise<void> {}
@@ -431,7 +431,7 @@ describe("@Locked()", () => {
 });
 
 describe("ClaimlockModule", () => {
-  test("does not let an application start whose options do not fit", async () => {
+  test("rejects invalid options at start", async () => {
     @Controller()
     class Orders {
       @Post()
@@ -444,7 +444,7 @@ describe("ClaimlockModule", () => {
     );
   });
 
-  test("takes options that the application makes", async () => {
+  test("accepts an options factory", async () => {
     @Injectable()
     class Shop {
       readonly client = here.client;
@@ -483,7 +483,7 @@ describe("ClaimlockModule", () => {
     assert.deepEqual([answer.status, answer.text], [201, '{"same":true}']);
   });
 
-  test("closes the client that it has made, when the application ends", async () => {
+  test("closes its own client at shutdown", async () => {
     @Module({ imports: [ClaimlockModule.forRoot({ settings: { endpoint: here.service.endpoint } })] })
     class App {}
     const app = await NestFactory.create(App, new ExpressAdapter(), { logger: false });

@@ -6,7 +6,7 @@ import { send, serve, world } from "./support.js";
 
 const shared = world();
 
-test("a short request costs one Claim and one Complete, and opens no stream", async (t) => {
+test("a short request sends two RPCs", async (t) => {
   const app = express().post(
     "/",
     idempotency({ client: shared.client, shared: true, onLeaseOver: "takeOver" }),

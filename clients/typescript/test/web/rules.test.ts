@@ -19,7 +19,7 @@ test("user IDs become scopes", () => {
   }
 });
 
-test("values that users could share are rejected as scopes", () => {
+test("rejects ambiguous scopes", () => {
   const values = [null, undefined, true, 1.5, Number.NaN, 2 ** 53, {}, Object.create(null), [1], () => 1, Symbol()];
   const texts = "| \t|None|null|undefined|NaN|<nil>|AnonymousUser|ü:[object Promise]|<User object at 0x7f>|\ud800";
   for (const value of [...values, ...texts.split("|")]) {
@@ -27,7 +27,7 @@ test("values that users could share are rejected as scopes", () => {
   }
 });
 
-test("a replay is decoded only if the retry does not accept its encoding", async () => {
+test("decodes a replay only if needed", async () => {
   const gzip = gzipSync("text");
   for (const [coding, body, accept, vary, isDecoded] of [
     ["gzip", gzip, ["identity"], "", true],
@@ -49,7 +49,7 @@ test("a replay is decoded only if the retry does not accept its encoding", async
   }
 });
 
-test("a failing problemBody is logged and the default is sent", async (t) => {
+test("a failing problemBody falls back", async (t) => {
   const warn = t.mock.method(process, "emitWarning", () => {});
   const response = problem("mismatch", "", "");
   for (const broken of [() => assert.fail(), () => Promise.reject(), () => undefined, () => 1n]) {
@@ -72,7 +72,7 @@ function digest(body: string, chunkSize = 1 << 20) {
   return hasher.digest();
 }
 
-test("a form's digest follows the contract however the body is split", () => {
+test("form digests ignore chunking", () => {
   const tricky = "-\r\r\n--cu\r\n\r\n-x\r\n--c\r";
   const body = [
     part('; name="a"; filename="à\\".txt"\r\nContent-Type: Text/CSV; charset=utf-8', tricky),
@@ -88,7 +88,7 @@ test("a form's digest follows the contract however the body is split", () => {
   }
 });
 
-test("a form that is not fully understood has no digest", () => {
+test("ambiguous forms have no digest", () => {
   const good = part("; name=a");
   for (const body of [
     "",
@@ -119,7 +119,7 @@ test("a form that is not fully understood has no digest", () => {
   assert.ok(digest(good.repeat(10_000) + END));
 });
 
-test("a 307 is routing only if it canonicalises the URL", () => {
+test("only a canonicalising 307 is routing", () => {
   const isRouting = (locations: string) => {
     const headers = locations.split(" ").map((location) => ["Location", location] as const);
     return routingRedirect({ status: 307, headers, body: undefined }, "http://shop.test/a?q") !== undefined;

@@ -9,11 +9,11 @@ import { Claimlock } from "../../src/index.js";
 import type { TestServer } from "../../src/testing.js";
 import { service as start } from "../support.js";
 
-/** What came back. */
+/** A received response. */
 export interface Answer {
   status: number;
   statusMessage: string;
-  /** By name in lower case. */
+  /** Keyed by lower-case name. */
   headers: Record<string, string | string[]>;
   bytes: Buffer;
   text: string;
@@ -21,7 +21,7 @@ export interface Answer {
   isReplay: boolean;
 }
 
-/** What is sent. */
+/** A request to send. */
 export interface Sending {
   method?: string;
   path?: string;
@@ -31,7 +31,7 @@ export interface Sending {
   agent?: http.Agent;
 }
 
-/** A service for all tests of a file, and a client of it. */
+/** A server and a client shared by the tests of a file. */
 export function world(): { readonly client: Claimlock; readonly service: TestServer } {
   let service: TestServer;
   let client: Claimlock;
@@ -68,14 +68,14 @@ export async function serve(
   return { port, server, close };
 }
 
-/** Sends a request, with a key of its own unless one is given. */
+/** Sends a request, with a new key unless one is given. */
 export async function send(port: number, sending: Sending = {}): Promise<Answer> {
   const request = begin(port, sending);
   const [response] = (await once(request, "response")) as [http.IncomingMessage];
   return await whole(response);
 }
 
-/** Begins to send a request; `error` events are for the caller. */
+/** Starts a request. The caller handles `error` events. */
 export function begin(port: number, sending: Sending = {}): http.ClientRequest {
   const { method = "POST", path = "/", body, agent } = sending;
   const key = "key" in sending ? sending.key : randomUUID();
@@ -108,7 +108,7 @@ export async function whole(response: http.IncomingMessage): Promise<Answer> {
   };
 }
 
-/** The kind of a problem of the middleware. */
+/** The kind of a problem response. */
 export function kindOf(answer: Answer): string {
   assert.match(String(answer.headers["content-type"]), /^application\/problem\+json(; charset=utf-8)?$/);
   const problem = JSON.parse(answer.text);
@@ -116,7 +116,7 @@ export function kindOf(answer: Answer): string {
   return problem.type.replace("https://claimlock.io/problems/", "");
 }
 
-/** Looks again and again until what is looked for is there. */
+/** Polls until the condition holds. */
 export async function eventually<T>(what: string, look: () => T | Promise<T>): Promise<Exclude<T, false | undefined>> {
   const until = performance.now() + 20_000;
   for (;;) {
@@ -129,7 +129,7 @@ export async function eventually<T>(what: string, look: () => T | Promise<T>): P
   }
 }
 
-/** Something to wait for, and the way to let it happen. */
+/** A promise and the function that resolves it. */
 export function gate(): { opened: Promise<void>; open: () => void } {
   let open = () => {};
   const opened = new Promise<void>((resolve) => {

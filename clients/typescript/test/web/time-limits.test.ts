@@ -11,10 +11,10 @@ import { begin, eventually, gate, send, serve, world } from "./support.js";
 
 const here = world();
 
-/** A bank that answers when the test says so, and those who charge by it. */
+/** A stub bank that responds when the test allows it, and counts payments. */
 class Payments {
   readonly bank = gate();
-  /** Ends the time of whoever waits for an answer. */
+  /** Triggers the waiting request's timeout. */
   readonly limit = gate();
   charges = 0;
   stopped = 0;
@@ -32,7 +32,7 @@ class Payments {
     return { charges: this.charges };
   }
 
-  /** Has a time limit answer the first request while it waits for the bank, and sends it again. */
+  /** Times out the first request while it waits for the bank, then retries it. */
   async payTwice(port: number, status: number): Promise<void> {
     const key = randomUUID();
     const first = send(port, { key });
@@ -48,7 +48,7 @@ class Payments {
   }
 }
 
-/** Serves an application of Express until the test ends. */
+/** Serves an Express application until the test ends. */
 async function served(t: TestContext, handler: RequestHandler): Promise<number> {
   const protect = idempotency({ client: here.client, onLeaseOver: "takeOver", shared: true });
   const { port, close } = await serve(express().set("env", "test").post("/", protect, handler));
@@ -56,7 +56,7 @@ async function served(t: TestContext, handler: RequestHandler): Promise<number> 
   return port;
 }
 
-test("a request of Express whose time limit answered while it waited for the bank is not charged twice", async (t) => {
+test("Express: a timeout charges once", async (t) => {
   const payments = new Payments();
   const port = await served(t, async (req, res) => {
     if (payments.begun === 0) {
@@ -70,7 +70,7 @@ test("a request of Express whose time limit answered while it waited for the ban
   await payments.payTwice(port, 503);
 });
 
-test("a handler of Fastify that answers 503 itself does not keep its key while it cleans up", async (t) => {
+test("Fastify: own 503 frees the key early", async (t) => {
   const app = fastify();
   await app.register(plugin, { client: here.client, shared: true, onLeaseOver: "takeOver" });
   app.addHook("onSend", async (_request, _reply, payload) => {
@@ -97,7 +97,7 @@ test("a handler of Fastify that answers 503 itself does not keep its key while i
   cleanUp.open();
 });
 
-test("a handler that goes on ten minutes after its client hung up is told before somebody else may begin", async (t) => {
+test("an overrun aborts before takeover", async (t) => {
   const payments = new Payments();
   const gone = gate();
   const port = await served(t, async (req, res) => {

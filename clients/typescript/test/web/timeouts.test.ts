@@ -252,7 +252,7 @@ for (const [name, app] of Object.entries({ Express: unanswered, "Hono inside": o
   });
 }
 
-test("a second response does not cut off the first", async (t) => {
+test("a second response spares the first", async (t) => {
   const twice: RequestHandler = (_req, res) => void res.status(201).json(1).status(500).json(2);
   const post = await listen(t, express().set("env", "test").post("/", idempotency(options()), twice));
   for (const { status, text } of [await post(), await post()]) {

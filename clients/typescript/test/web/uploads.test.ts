@@ -126,7 +126,7 @@ for (const [name, setup] of Object.entries(setups)) {
   });
 }
 
-test("uploads stored by version 0.1.0 still replay", async (t) => {
+test("0.1.0 uploads still replay", async (t) => {
   const form = await upload();
   const stored: [RequestListener, Partial<ClaimRequest>][] = [
     [onExpress([]), { body: form.body }],
@@ -140,7 +140,7 @@ test("uploads stored by version 0.1.0 still replay", async (t) => {
   }
 });
 
-test("a consumed body that cannot be recovered is misconfigured", async (t) => {
+test("a consumed body is misconfigured", async (t) => {
   const drain: RequestHandler = (req, _res, next) => void req.resume().on("end", next);
   const remote = (info: object) =>
     multer({
