@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from typing_extensions import Unpack
 
-from .http.asgi_exchange import MIDDLEWARE, SKIPPED, ASGIApp, Exchange, Receive, Send, asgi_guard
-from .http.asgi_request import Request, Scope, is_routed, route_path
+from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, asgi_guard
+from .http.asgi_request import ASGIApp, Receive, Request, Scope, Send, is_routed, route_path
 from .http.handle import AsyncHandle, Handle
 from .http.incoming import Headers as Headers  # Deprecated import path.
 from .http.options import SAFE_METHODS, MiddlewareSettings, Options

@@ -19,8 +19,8 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.routing import APIRoute
 from typing_extensions import Unpack
 
-from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, Receive, Send, asgi_guard
-from .http.asgi_request import Request, Scope
+from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, asgi_guard
+from .http.asgi_request import Receive, Request, Scope, Send
 from .http.fastapi_commit import watch_routes
 from .http.fastapi_endpoint import claim_of, gated, resolve_skipped, ungated
 from .http.guard import EXECUTION, Guard

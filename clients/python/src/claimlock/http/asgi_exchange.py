@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, TypeAlias
+from collections.abc import Callable
+from typing import Any
 
 from ..request import Response
-from .asgi_request import Request, Scope, incoming_of, is_routed
+from .asgi_request import ASGIApp, Message, Receive, Request, Scope, Send, incoming_of, is_routed
 from .client_adapter import AsyncAdapter
 from .fastapi_commit import watch_routes
 from .fingerprint import Content
@@ -20,11 +20,6 @@ from .response_buffer import ResponseBuffer, ResponseWithheld
 from .spool import Spool
 from .tasks import shielded
 from .timeouts import HANDLERS, watch_handlers
-
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
-ASGIApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 #: The scope key of an exchange whose application calls ``admit`` itself.
 EXCHANGE = "claimlock.exchange"

@@ -1,10 +1,10 @@
-"""The request that callbacks receive in an ASGI application."""
+"""ASGI types, and the request that callbacks receive in an ASGI application."""
 
 from __future__ import annotations
 
 import json
 from collections import UserDict
-from collections.abc import MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping
 from functools import cached_property
 from typing import Any, TypeAlias
 from urllib.parse import quote
@@ -14,6 +14,10 @@ from .incoming import Headers, Incoming
 from .spool import Spool
 
 Scope: TypeAlias = MutableMapping[str, Any]
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+ASGIApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
 class State(UserDict[str, Any]):

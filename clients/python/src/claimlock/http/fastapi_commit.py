@@ -8,14 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from .asgi_request import Message, Receive, Scope, Send
 from .guard import EXECUTION
 from .timeouts import watch_handlers
-
-if TYPE_CHECKING:
-    from .asgi_exchange import Message, Receive, Send
-    from .asgi_request import Scope
 
 # Seconds that a response waits for background tasks.
 _BACKGROUND_WAIT = 0.05
