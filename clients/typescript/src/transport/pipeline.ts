@@ -17,6 +17,7 @@ import {
 } from "../gen/claimlock/v1/coordination_pb.js";
 import { onAbort, type Signal } from "../util/signals.js";
 import { DeadlineTimer, now, toWire } from "../util/time.js";
+import type { Connection } from "./connection.js";
 import {
   CREDENTIAL_INVALID,
   DRAINING,
@@ -27,7 +28,6 @@ import {
   unknownOutcome,
 } from "./failure.js";
 import { GrpcStream, type GrpcStreamListener, MAX_MESSAGE, MAX_TIMEOUT } from "./grpc-stream.js";
-import type { RpcClient } from "./rpc-client.js";
 
 /** How long to use unary RPCs after finding that the server does not implement Pipeline. */
 const UNARY_FALLBACK_PERIOD = 60_000;
@@ -47,14 +47,16 @@ type CallResult = PipelineResponse["result"] | ClaimlockError | undefined;
  * stream are retried like any other connection failure.
  */
 export class Pipeline {
-  readonly #rpc: RpcClient;
+  readonly #connection: Connection;
+  readonly #headers: () => Record<string, string>;
   #stream: CallStream | undefined;
   #waiterStreams: CallStream[] = [];
   #lastRequestId = 0n;
   #unaryUntil = 0;
 
-  constructor(rpc: RpcClient) {
-    this.#rpc = rpc;
+  constructor(connection: Connection, headers: () => Record<string, string>) {
+    this.#connection = connection;
+    this.#headers = headers;
   }
 
   /** Sends one attempt of a call. Returns undefined if it must be sent as a unary RPC instead. */
@@ -100,7 +102,7 @@ export class Pipeline {
   }
 
   #open(): CallStream {
-    return new CallStream(this.#rpc, () => {
+    return new CallStream(this.#connection, this.#headers(), () => {
       this.#unaryUntil = now() + UNARY_FALLBACK_PERIOD;
     });
   }
@@ -132,14 +134,14 @@ class CallStream implements GrpcStreamListener {
   #hasResponse = false;
   readonly #onUnimplemented: () => void;
 
-  constructor(rpc: RpcClient, onUnimplemented: () => void) {
-    this.#endpoint = rpc.connection.label;
+  constructor(connection: Connection, headers: Record<string, string>, onUnimplemented: () => void) {
+    this.#endpoint = connection.label;
     this.#onUnimplemented = onUnimplemented;
     // Pending calls keep the process alive; an idle stream does not.
     this.#deadlineTimer = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => this.#expireCalls());
     this.#idle = new DeadlineTimer({ keepsAlive: false }, () => this.#closeIfIdle());
     this.#idle.set(now() + IDLE_TIMEOUT);
-    this.#stream = new GrpcStream(rpc.connection, CoordinationService.method.pipeline, rpc.headers(), this);
+    this.#stream = new GrpcStream(connection, CoordinationService.method.pipeline, headers, this);
   }
 
   send(

@@ -52,7 +52,7 @@ export class RpcClient {
   constructor(settings: ResolvedSettings) {
     this.settings = settings;
     this.connection = new Connection(settings);
-    this.#pipeline = settings.pipeline ? new Pipeline(this) : undefined;
+    this.#pipeline = settings.pipeline ? new Pipeline(this.connection, () => this.headers()) : undefined;
     void prepareTraces();
   }
 
