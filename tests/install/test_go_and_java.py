@@ -84,7 +84,7 @@ def test_java(source: str, repository: Path, tmp_path: Path) -> None:
         import io.claimlock.*;
         import java.time.Duration;
         class First {{
-            public static void main(String[] arguments) {{ {examples(client, "java")[0]} }}
+            public static void main(String[] arguments) {{ {"".join(examples(client, "java")[:2])} }}
             static String charge(String key) {{ return "paid at " + System.nanoTime(); }}
             static void writeReport(long fencingToken) {{ System.out.println(fencingToken); }}
         }}

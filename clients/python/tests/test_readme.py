@@ -1,9 +1,12 @@
-"""What the README shows does what it says."""
+"""Runs the code in the project's README, the client's README and docs/tasks.md."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+import signal
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -18,11 +21,23 @@ _README = (Path(__file__).parents[1] / "README.md").read_text()
 _PROJECT_README = (Path(__file__).parents[3] / "README.md").read_text()
 _BLOCKS = {
     section.partition("\n")[0]: "".join(re.findall(r"```python\n(.*?)```", section, re.DOTALL))
-    for section in (_PROJECT_README + _README).split("\n## ")
+    for section in re.split(r"\n###? ", _PROJECT_README + _README)
 }
+# Shortens the lease, and makes a retry wait for it to expire.
+_SHORT_LEASE = """
+import claimlock, functools
+claimlock.Request = functools.partial(claimlock.Request, lease=2, wait=20)
+"""
+# The example's effect is its first print.
+_CRASH_AFTER_EFFECT = """
+import builtins, signal
+def print(*values):
+    builtins.print(*values, flush=True)
+    signal.raise_signal(signal.SIGKILL)
+"""
 
 
-def run(section: str, service: Service, name: str, **more: Any) -> dict[str, Any]:
+def source(section: str, service: Service, name: str) -> str:
     code = _BLOCKS[section]
     for fixed, own in (
         ("http://127.0.0.1:7420", service.endpoint),
@@ -31,26 +46,26 @@ def run(section: str, service: Service, name: str, **more: Any) -> dict[str, Any
         ("nightly-report", name),
     ):
         code = code.replace(fixed, own)
+    return code
+
+
+def run(section: str, service: Service, name: str, **more: Any) -> dict[str, Any]:
     scope: dict[str, Any] = {"__name__": "readme", **more}
-    exec(compile(code, section, "exec"), scope)
+    exec(compile(source(section, service, name), section, "exec"), scope)
     return scope
 
 
-def test_a_first_claim_runs_as_it_is_written(
-    claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    said = []
+def test_first_claim(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    output = []
     for _ in range(2):
         run("A first claim", claimlock_service, name)
-        said.append(capsys.readouterr().out)
-    assert said[0].startswith("{'paid_with': '")
-    assert said[0].endswith("', 'receipt': 1} False\n")
-    assert said[1] == said[0].replace("False", "True")
+        output.append(capsys.readouterr().out)
+    assert output[0].startswith("{'paid_with': '")
+    assert output[0].endswith("', 'receipt': 1} False\n")
+    assert output[1] == output[0].replace("False", "True")
 
 
-def test_a_first_lock_runs_as_it_is_written(
-    claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_first_lock(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     run("A first lock", claimlock_service, name)
     assert [line[:14] for line in capsys.readouterr().out.splitlines()] == [
         "writing page 0",
@@ -59,7 +74,7 @@ def test_a_first_lock_runs_as_it_is_written(
     ]
 
 
-def test_the_same_with_asyncio(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_asyncio(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     scope = run("Asyncio", claimlock_service, name)
     asyncio.run(scope["main"]())
     assert capsys.readouterr().out.startswith("{'attempt': 1} ")
@@ -69,14 +84,12 @@ def test_decorators(
     claimlock_service: Service, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(functions, "_default", claimlock_client._core)
-    scope = run("Decorators", claimlock_service, name)
+    scope = run("Idempotent functions", claimlock_service, name)
     assert scope["charge"](name, 5) == scope["charge"](name, amount=5) == {"charged": 5}
     asyncio.run(scope["report"](name))
 
 
-def test_the_examples_of_the_tasks_guide(
-    claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tasks_guide(claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(functions, "_default", claimlock_client._core)
     guide = (Path(__file__).parents[1] / "docs" / "tasks.md").read_text()
     provider = Mock(**{"charge.return_value": "receipt"})
@@ -87,7 +100,7 @@ def test_the_examples_of_the_tasks_guide(
     scope["settle"].apply((name,)).get()
 
 
-def test_the_test_kit(claimlock_service: Service, name: str) -> None:
+def test_testing_helpers(claimlock_service: Service, name: str) -> None:
     run("Testing", claimlock_service, name)
 
 
@@ -98,15 +111,27 @@ def test_documented_conftest(pytester: pytest.Pytester) -> None:
 
 
 @pytest.mark.parametrize("section", ["A first claim", "A first lock"])
-def test_a_first_of_each_takes_ten_lines_at_most(section: str) -> None:
+def test_first_examples_are_short(section: str) -> None:
     assert 5 <= len([line for line in _BLOCKS[section].splitlines() if line]) <= 10
 
 
-def test_the_examples_of_the_project_readme_run(
-    claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_project_readme(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     for section in ("Run a request once", "Run a request once", "Hold a lock"):
         run(section, claimlock_service, name)
     *claims, lock = capsys.readouterr().out.splitlines()
     assert claims == ["charging the card", "{'receipt': 1} False", "{'receipt': 1} True"]
     assert int(lock.split()[-1]) > 0
+
+
+@pytest.mark.parametrize("as_written", [True, False], ids=["as_written", "default_policy"])
+def test_crash_after_charge(as_written: bool, claimlock_service: Service, name: str) -> None:
+    code = _SHORT_LEASE + source("Run a request once", claimlock_service, name)
+    if not as_written:
+        code = code.replace(', on_lease_over="mark_uncertain"', "")
+    crash, retry = (
+        subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+        for program in (_CRASH_AFTER_EFFECT + code, code)
+    )
+    assert crash.returncode == -signal.SIGKILL, crash.stderr
+    assert (crash.stdout + retry.stdout).count("charging the card") == (1 if as_written else 2)
+    assert ("Uncertain: " in retry.stderr) == as_written, retry.stderr

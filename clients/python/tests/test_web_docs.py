@@ -5,9 +5,11 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -24,7 +26,7 @@ def documented(section: str) -> dict[str, Any]:
     namespace = {
         "__name__": __name__,
         "find_user": {"ann": SimpleNamespace(id=1), "bob": SimpleNamespace(id=2)}.get,
-        "place_order": lambda user, **_: {"order": next(orders), "user": user},
+        "place_order": lambda user, payment_key: {"order": next(orders), "user": user},
     }
     code = "".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL))
     exec(compile(code, section, "exec", dont_inherit=True), namespace)
@@ -43,7 +45,7 @@ def wsgi_client(app: Any) -> httpx.Client:
     return httpx.Client(transport=httpx.WSGITransport(app), base_url="http://localhost")
 
 
-@pytest.mark.parametrize(
+frameworks = pytest.mark.parametrize(
     ("section", "connect"),
     [
         ("FastAPI", TestClient),
@@ -52,7 +54,10 @@ def wsgi_client(app: Any) -> httpx.Client:
         ("Other WSGI applications", wsgi_client),
     ],
 )
-def test_documented_setup_isolates_users(
+
+
+@frameworks
+def test_users_are_isolated(
     section: str, connect: Any, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(functions, "_default", claimlock_client._core)
@@ -64,3 +69,19 @@ def test_documented_setup_isolates_users(
 
     assert_users_are_isolated(post)
     assert post("unknown").status_code == 401
+
+
+@frameworks
+def test_retry_reuses_payment_key(
+    section: str, connect: Any, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(functions, "_default", claimlock_client._core)
+    code = documented(section)
+    code["place_order"] = place_order = Mock(side_effect=[RuntimeError("failed after charging"), {"order": 1}])
+    client, headers = connect(code["app"]), {"Idempotency-Key": name, "Authorization": "Bearer ann"}
+    with suppress(RuntimeError):
+        client.post("/orders", json={}, headers=headers)
+    assert client.post("/orders", json={}, headers=headers).status_code == 201
+    first, retry = (call.kwargs["payment_key"] for call in place_order.call_args_list)
+    assert re.fullmatch("[0-9a-f]{32}", first)
+    assert retry == first

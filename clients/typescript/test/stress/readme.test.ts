@@ -9,7 +9,7 @@ import { PACKAGE, service } from "../support.js";
 
 const run = promisify(execFile);
 
-describe("the package", () => {
+describe("README", () => {
   // With the package's manifest in their directory, the examples can import it by name.
   const consumer = mkdtempSync(join(tmpdir(), "claimlock-readme-"));
   for (const name of ["package.json", "dist", "node_modules"]) {
@@ -17,7 +17,7 @@ describe("the package", () => {
   }
   after(() => rmSync(consumer, { recursive: true }));
 
-  it("has a README whose examples are right", async () => {
+  it("examples type-check", async () => {
     const readme = readFileSync(join(PACKAGE, "README.md"), "utf8");
     const examples = [...readme.matchAll(/^```ts\n(.*?)^```$/gms)].map(([, example]) => example ?? "");
     assert(examples.length >= 5);
@@ -40,7 +40,7 @@ describe("the package", () => {
     }
   });
 
-  it("has a README whose first claim and first lock run as they are written", async () => {
+  it("first claim and lock run", async () => {
     const readme = readFileSync(join(PACKAGE, "README.md"), "utf8");
     await using claimlock = await service();
     const output = async (section: string) => {
@@ -56,7 +56,7 @@ describe("the package", () => {
     assert.match(await output("A first lock"), /^lock acquired \d+n\n$/);
   });
 
-  it("requires no new members of mocks unless effects is imported", async () => {
+  it("effects types are opt-in", async () => {
     await checkTypes(`
       import type { Claim, HeldLock, HeldLockGroup, LeaderWork } from "@claimlock/client";
       import type { IdempotencyHandle } from "@claimlock/client/express";

@@ -9,7 +9,7 @@ import { extractExamples } from "../web/examples.js";
 
 const run = promisify(execFile);
 
-test("the examples of the page on web frameworks fit the types", async () => {
+test("web examples type-check", async () => {
   const folder = await extractExamples("ts");
   const config = {
     extends: join(PACKAGE, "tsconfig.json"),

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { problem } from "../../src/http/problem.js";
 import { PACKAGE } from "../support.js";
 
-test("the page of problems has every kind, with its status and whether trying again helps", async () => {
+test("problems.md lists every kind", async () => {
   const page = await readFile(join(PACKAGE, "../../docs/problems.md"), "utf8");
   const rows = [...page.matchAll(/^\| \[([a-z-]+)\]\(#\1\) \| (\d+) \|/gm)].map(([, kind, status]) => [
     kind,

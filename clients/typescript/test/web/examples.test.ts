@@ -29,7 +29,7 @@ const examples = {
 };
 
 for (const [name, load] of Object.entries(examples)) {
-  test(`the ${name} example separates users and rejects an anonymous retry`, async (t) => {
+  test(`${name} example isolates users`, async (t) => {
     process.env.CLAIMLOCK_ENDPOINT = here.service.endpoint;
     t.after(() => claimlock().close());
     const post = await listen(t, await load());
@@ -57,7 +57,7 @@ for (const [name, load] of Object.entries(examples)) {
   });
 }
 
-test("the error body example has Stripe's format", async () => {
+test("Stripe error body example", async () => {
   const { problemBody } = await example("Error");
   const handler = withIdempotency(() => new Response(), { shared: true, onLeaseOver: "takeOver", problemBody });
   const response = await handler(new Request("http://localhost/", { method: "POST" }));
