@@ -8,6 +8,7 @@ pub mod clock;
 pub mod clock_skew;
 mod compression;
 pub(crate) mod data_loss;
+mod digest;
 pub mod duration;
 pub mod encryption;
 pub mod failure;

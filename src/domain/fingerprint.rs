@@ -14,10 +14,10 @@ pub(super) mod canonical;
 #[cfg(any(fuzzing, test))]
 pub(super) mod reference;
 
+use super::digest::PartHasher;
 use super::failure::InvalidValue;
 use super::name::Operation;
 use canonical::{Canonical, LongNumbers};
-use sha2::{Digest, Sha256};
 
 const DOMAIN: &[u8] = b"claimlock-1";
 const VERSION: u8 = 1;
@@ -65,7 +65,8 @@ impl Fingerprint {
 
     /// Wraps stored bytes if they are a well-formed fingerprint.
     pub fn stored(bytes: Vec<u8>) -> Option<Self> {
-        let is_valid = bytes.first() == Some(&VERSION) && bytes.len() == 1 + Sha256::output_size();
+        let is_valid =
+            bytes.first() == Some(&VERSION) && bytes.len() == 1 + PartHasher::OUTPUT_BYTES;
         is_valid.then(|| Self::new(bytes))
     }
 
@@ -127,16 +128,14 @@ impl Fingerprint {
         kind: &str,
         operation: &[u8],
         len: u64,
-        content: impl FnOnce(&mut Sha256),
+        content: impl FnOnce(&mut ring::digest::Context),
     ) -> Self {
-        let mut hash = Sha256::new();
+        let mut hash = PartHasher::new();
         for part in [DOMAIN, kind.as_bytes(), operation] {
-            hash.update((part.len() as u64).to_be_bytes());
-            hash.update(part);
+            hash.add(part);
         }
-        hash.update(len.to_be_bytes());
-        content(&mut hash);
-        Self::new([&[VERSION], &hash.finalize()[..]].concat())
+        hash.add_with(len, content);
+        Self::new([&[VERSION], &hash.finish()[..]].concat())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Validated names for tenants, scopes, keys, operations, holders and resources.
 
+use super::digest::PartHasher;
 use super::failure::InvalidValue;
-use sha2::{Digest as _, Sha256};
 
 fn printable_ascii(text: &str, min: usize, field: &str) -> Result<(), InvalidValue> {
     let fits = (min..=255).contains(&text.len());
@@ -145,12 +145,11 @@ impl ClaimId {
 
 /// Applications store this value and derive references from it, so it must never change.
 pub(crate) fn claim_identity(tenant: &str, scope: &str, key: &str) -> [u8; 32] {
-    let mut hash = Sha256::new();
+    let mut hash = PartHasher::new();
     for part in [tenant, scope, key] {
-        hash.update((part.len() as u64).to_be_bytes());
-        hash.update(part);
+        hash.add(part.as_bytes());
     }
-    hash.finalize().into()
+    hash.finish()
 }
 
 /// The full name of a lock.

@@ -6,13 +6,13 @@
 //! issued to all tenants, so a far-future one is rejected and a receipt never raises the key's next
 //! one.
 
+use super::digest::PartHasher;
 use super::duration::{Millis, Retention};
 use super::failure::InvalidValue;
 use super::fingerprint::Fingerprint;
 use super::name::ClaimId;
 use super::token::ClaimToken;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::ops::RangeInclusive;
 
 pub(super) const VERSION: u8 = 1;
@@ -107,7 +107,7 @@ fn invalid_receipt() -> InvalidValue {
 }
 
 pub(super) fn digest(claim: &ClaimId, token: &ClaimToken, fields: &[u8]) -> [u8; DIGEST_BYTES] {
-    let mut hash = Sha256::new();
+    let mut hash = PartHasher::new();
     for part in [
         b"claimlock-receipt-1",
         claim.tenant.as_str().as_bytes(),
@@ -116,10 +116,9 @@ pub(super) fn digest(claim: &ClaimId, token: &ClaimToken, fields: &[u8]) -> [u8;
         token.as_str().as_bytes(),
         fields,
     ] {
-        hash.update((part.len() as u64).to_be_bytes());
-        hash.update(part);
+        hash.add(part);
     }
-    hash.finalize().into()
+    hash.finish()
 }
 
 #[cfg(test)]

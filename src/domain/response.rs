@@ -1,9 +1,9 @@
 //! Stored responses, which are replayed byte for byte.
 
+use super::digest::PartHasher;
 use super::failure::{InvalidValue, Violations};
 use super::limits::Limits;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 /// Ordered name-value pairs; names may repeat.
 pub type Headers = Vec<(String, Vec<u8>)>;
@@ -117,20 +117,16 @@ pub struct ResponseDigest([u8; 32]);
 impl ResponseDigest {
     /// Hashes a response. `None` has its own distinct digest.
     pub fn of(response: Option<&StoredResponse>) -> Self {
-        let mut hash = Sha256::new();
-        let mut part = |bytes: &[u8]| {
-            hash.update((bytes.len() as u64).to_be_bytes());
-            hash.update(bytes);
-        };
+        let mut hash = PartHasher::new();
         if let Some(response) = response {
-            part(&response.status.to_be_bytes());
-            part(&response.body);
+            hash.add(&response.status.to_be_bytes());
+            hash.add(&response.body);
             for (name, value) in &response.headers {
-                part(name.as_bytes());
-                part(value);
+                hash.add(name.as_bytes());
+                hash.add(value);
             }
         }
-        Self(hash.finalize().into())
+        Self(hash.finish())
     }
 
     /// The raw digest.
