@@ -6,7 +6,7 @@
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::prelude::BASE64_STANDARD;
 use base64::{Engine as _, alphabet};
-use claimlock_client::internal::proto::StoredResponse;
+use claimlock_client::internal::proto::{Header, StoredResponse};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
@@ -110,6 +110,13 @@ pub(crate) fn stored_response(json: &RawValue) -> Result<StoredResponse, String>
     claimlock_client::json::from_value("StoredResponse", &json).map_err(|error| {
         format!("{error} (body and value are base64; or use bodyText, bodyJson and valueText)")
     })
+}
+
+/// The headers of a response as version 0.3.0 read them, with even a plain `content-type` decoded.
+pub(crate) fn decoded_headers(json: &RawValue) -> Option<Vec<Header>> {
+    let json = serde_json::from_str(json.get()).ok()?;
+    let response = claimlock_client::json::from_value::<StoredResponse>("StoredResponse", &json);
+    Some(response.ok()?.headers)
 }
 
 /// Rewrites every form as base64. The rest is left to the protobuf library, because the CLI has

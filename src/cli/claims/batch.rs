@@ -5,7 +5,7 @@ use std::future::ready;
 use std::pin::pin;
 
 use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::internal::proto::{ClaimInfo, ResolveInspectedClaimRequest};
+use claimlock_client::internal::proto::{ClaimInfo, Header, ResolveInspectedClaimRequest};
 use claimlock_client::{Client, Failure, FailureKind};
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
@@ -27,6 +27,9 @@ pub(super) struct Change {
     pub(super) claim: Claim,
     pub(super) resolution: Resolution,
     pub(super) reason: String,
+    /// Replaces the response's headers if they are too large: version 0.3.0 accepted headers that
+    /// fit only once the content type is decoded.
+    pub(super) decoded_headers: Option<Vec<Header>>,
 }
 
 /// What happened to one claim.
@@ -41,7 +44,7 @@ pub(super) enum Outcome {
 impl Change {
     /// Returns whether the change was applied, and the claim afterwards.
     pub(super) async fn send(&self, client: &Client) -> Result<(bool, Option<ClaimInfo>), Failure> {
-        let request = ResolveInspectedClaimRequest {
+        let mut request = ResolveInspectedClaimRequest {
             tenant: self.claim.info.tenant.clone(),
             scope: self.claim.info.scope.clone(),
             key: self.claim.info.key.clone(),
@@ -49,8 +52,15 @@ impl Change {
             reason: self.reason.clone(),
             resolution: Some(self.resolution.clone()),
         };
-        let response = client.rpc().resolve_inspected_claim(request).await?;
-        Ok((response.resolved, response.claim))
+        let mut result = client.rpc().resolve_inspected_claim(request.clone()).await;
+        if matches!(&result, Err(failure) if failure.reason == "TOO_LARGE")
+            && let Some(Resolution::Complete(response)) = &mut request.resolution
+            && let Some(headers) = &self.decoded_headers
+        {
+            response.headers.clone_from(headers);
+            result = client.rpc().resolve_inspected_claim(request).await;
+        }
+        result.map(|response| (response.resolved, response.claim))
     }
 
     pub(super) async fn apply(&self, client: &Client, dry_run: bool) -> Result<Outcome, Failure> {

@@ -149,6 +149,7 @@ fn parse(entry: &RawValue, resolution: &Resolution, reason: &str) -> Result<Chan
         claim,
         resolution,
         reason: reason.to_owned(),
+        decoded_headers: response.and_then(json_bytes::decoded_headers),
     })
 }
 

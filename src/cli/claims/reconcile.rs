@@ -162,15 +162,8 @@ impl Reconcile {
         let mut input = self.call.to_json(&claim);
         input["checkpoint"] = STANDARD.encode(checkpoint).into();
         let output = self.run_command(format!("{input}\n")).await;
-        match output.and_then(|output| self.parse_verdict(&output)) {
-            Ok((resolution, reason)) => {
-                let change = Change {
-                    claim,
-                    resolution,
-                    reason,
-                };
-                change.apply(client, self.dry_run).await
-            }
+        match output.and_then(|output| self.parse_verdict(claim, &output)) {
+            Ok(change) => change.apply(client, self.dry_run).await,
             Err(why) => Ok(Outcome::Skipped(why)),
         }
     }
@@ -213,8 +206,8 @@ impl Reconcile {
         }
     }
 
-    /// Returns the resolution and its reason, or why the claim is skipped.
-    fn parse_verdict(&self, output: &[u8]) -> Result<(Resolution, String), String> {
+    /// Returns the change to apply, or why the claim is skipped.
+    fn parse_verdict(&self, claim: Claim, output: &[u8]) -> Result<Change, String> {
         let invalid = |why: &dyn std::fmt::Display| format!("invalid verdict: {why}");
         let output = text_file::decode(output);
         if !output.trim_ascii_start().starts_with(b"{") {
@@ -224,9 +217,10 @@ impl Reconcile {
         let reason = verdict
             .reason
             .unwrap_or_else(|| format!("verdict of {}", self.command.name()));
-        let resolution = match (verdict.resolution.as_str(), verdict.response) {
+        let response = verdict.response.as_deref();
+        let resolution = match (verdict.resolution.as_str(), response) {
             ("complete", Some(response)) => {
-                let response = json_bytes::stored_response(&response);
+                let response = json_bytes::stored_response(response);
                 Resolution::Complete(response.map_err(|error| invalid(&error))?)
             }
             ("complete", None) => {
@@ -239,6 +233,11 @@ impl Reconcile {
             ("skip", _) => return Err(reason),
             _ => return Err(invalid(&r#""resolution" must be complete, forget or skip"#)),
         };
-        Ok((resolution, reason))
+        Ok(Change {
+            claim,
+            resolution,
+            reason,
+            decoded_headers: response.and_then(json_bytes::decoded_headers),
+        })
     }
 }

@@ -209,6 +209,7 @@ impl Resolve {
             claim: before.clone(),
             resolution,
             reason: self.reason.clone(),
+            decoded_headers: None,
         };
         if let Some(etag) = refusal
             .as_ref()

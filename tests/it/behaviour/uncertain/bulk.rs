@@ -86,13 +86,29 @@ async fn invalid_input_changes_nothing() {
 
 #[tokio::test]
 async fn plain_response_fields() {
+    let body = r#"{"n":123456789012345678901234567890,"a":1.10}"#;
+    let (header, field) = (r#""valueText":"abcd""#, format!(r#""bodyJson":{body}"#));
+    assert_stored(header, &field, [b"application/json", b"abcd"], body).await;
+}
+
+#[tokio::test]
+async fn content_type_is_decoded_to_fit_the_limit() {
+    use base64::prelude::*;
+    let decoded = BASE64_STANDARD.decode("application/json").unwrap();
+    let filler = vec![b'a'; 32 * 1024 - "content-typex".len() - decoded.len()];
+    let header = format!(r#""value":"{}""#, BASE64_STANDARD.encode(&filler));
+    assert_stored(&header, r#""body":"b2s=""#, [&decoded, &filler], "ok").await;
+}
+
+/// Completes claims from a file and from a verdict, with a plain content type and a second header.
+async fn assert_stored(header: &str, body_field: &str, expected: [&[u8]; 2], body: &str) {
     let f = Fixture::start(Backend::Redis).await;
     let cli = Cli::of(&f.service);
-    let body = r#"{"n":123456789012345678901234567890,"a":1.10}"#;
-    let headers =
-        r#"[{"name":"content-type","value":"application/json"},{"name":"x","valueText":"abcd"}]"#;
+    let headers = format!(
+        r#"[{{"name":"content-type","value":"application/json"}},{{"name":"x",{header}}}]"#
+    );
     let fields =
-        format!(r#""resolution":"complete","response":{{"headers":{headers},"bodyJson":{body}}}"#);
+        format!(r#""resolution":"complete","response":{{"headers":{headers},{body_field}}}"#);
     make_uncertain(&f, "line").await;
     let etag = &cli.get("line").await["etag"];
     cli.write(
@@ -108,7 +124,7 @@ async fn plain_response_fields() {
         let response = f.call(claim(key, "b")).await.replay().response.unwrap();
         assert_eq!(response.body, body);
         let values = Vec::from_iter(response.headers.into_iter().map(|h| h.value));
-        assert_eq!(values, ["application/json", "abcd"]);
+        assert_eq!(values, expected);
     }
 }
 
