@@ -429,7 +429,7 @@ generate: ##! Regenerate the clients' stubs, the root package.json, the referenc
 	@scripts/generate-clients.sh python
 	@CGO_ENABLED=0 scripts/generate-clients.sh go
 	@scripts/generate-clients.sh rust
-	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib -- cli::reference connect::openapi
+	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib -- cli::reference connect::openapi rpc::reference
 
 version: ## Copy the version in Cargo.toml to the clients, the chart and the lock files.
 	@$(needs) python

@@ -29,6 +29,8 @@ mod handlers;
 mod methods;
 mod middleware;
 mod pacing;
+#[cfg(test)]
+mod reference;
 mod rotation;
 mod server;
 mod shedding;

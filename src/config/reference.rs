@@ -29,8 +29,7 @@ pub(crate) fn markdown() -> String {
     page.extend(schema::SERVER.iter().map(|topic| section(topic, "--", "")));
     let tenant = "A `[tenants.NAME]` table in the file accepts every quota, and these keys.\n\n";
     page += &section(&tenants::TOPIC, "", tenant);
-    let client =
-        "For [commands](reference/cli.md) that call a server. In the file, use the `[client]` table.\n\n";
+    let client = "For [commands](reference/cli.md) that call a server. In the file, use the `[client]` table.\n\n";
     page.extend(
         schema::CLIENT
             .iter()

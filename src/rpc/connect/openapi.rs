@@ -5,20 +5,12 @@ mod constraints;
 use super::request::is_admin;
 use crate::json_bytes::{Form, PlainField};
 use crate::rpc::descriptors::{POOL, is_unary};
-use prost_reflect::{FileDescriptor, Kind, MessageDescriptor, MethodDescriptor};
+use crate::rpc::reference::{assert_current, comment};
+use prost_reflect::{Kind, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 type Entries = BTreeMap<String, Value>;
-
-fn comment(file: &FileDescriptor, path: &[i32]) -> String {
-    let info = file.file_descriptor_proto().source_code_info.iter();
-    let location = info
-        .flat_map(|info| &info.location)
-        .find(|at| at.path == path);
-    let text = location.map_or("", |location| location.leading_comments());
-    text.trim().replace("\n ", "\n")
-}
 
 fn describe(mut schema: Value, text: &str) -> Value {
     if !text.is_empty() {
@@ -177,14 +169,5 @@ fn reference_matches_the_protos() {
 "#
     );
     serde_json::from_str::<Value>(&document).expect("valid JSON");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/openapi.json");
-    #[allow(clippy::disallowed_methods, reason = "not a setting of the server")]
-    if std::env::var_os("CLAIMLOCK_GENERATE").is_some() {
-        std::fs::write(path, &document).expect("the file is writable");
-    }
-    let committed = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(
-        committed == document,
-        "{path} is stale; run `make generate`"
-    );
+    assert_current("docs/openapi.json", &document);
 }

@@ -99,13 +99,15 @@ class AdminServiceServicer:
     """
 
     def GetClaim(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the state of one claim, without its response.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListClaims(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists claims, one page at a time.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -141,13 +143,15 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetLock(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the state of one lock.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListLocks(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists locks, one page at a time.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -160,7 +164,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListLockWaiters(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists the first waiters of a lock, in queue order.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')

@@ -1158,6 +1158,8 @@ export const LateChangeSchema: GenEnum<LateChange> = /*@__PURE__*/
  */
 export const AdminService: GenService<{
   /**
+   * Returns the state of one claim, without its response.
+   *
    * @generated from rpc claimlock.v1.AdminService.GetClaim
    */
   getClaim: {
@@ -1166,6 +1168,8 @@ export const AdminService: GenService<{
     output: typeof GetClaimResponseSchema;
   },
   /**
+   * Lists claims, one page at a time.
+   *
    * @generated from rpc claimlock.v1.AdminService.ListClaims
    */
   listClaims: {
@@ -1216,6 +1220,8 @@ export const AdminService: GenService<{
     output: typeof ResolveInspectedClaimResponseSchema;
   },
   /**
+   * Returns the state of one lock.
+   *
    * @generated from rpc claimlock.v1.AdminService.GetLock
    */
   getLock: {
@@ -1224,6 +1230,8 @@ export const AdminService: GenService<{
     output: typeof GetLockResponseSchema;
   },
   /**
+   * Lists locks, one page at a time.
+   *
    * @generated from rpc claimlock.v1.AdminService.ListLocks
    */
   listLocks: {
@@ -1242,6 +1250,8 @@ export const AdminService: GenService<{
     output: typeof ForceReleaseLockResponseSchema;
   },
   /**
+   * Lists the first waiters of a lock, in queue order.
+   *
    * @generated from rpc claimlock.v1.AdminService.ListLockWaiters
    */
   listLockWaiters: {
