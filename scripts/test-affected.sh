@@ -58,6 +58,7 @@ select_tests() { # path
         src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;
         tests/it/*) rust "$(it "$(cut -d / -f 3 <<<"${1%.rs}")")" ;;
         README.md | docs/problems.md) before+=(clients) filters+=('test(/^python::test_(readme|http_rules)|^typescript::web_docs/)') ;;
+        docs/getting-started/* | docs/guides/queue-consumers.md) before+=(clients) filters+=('test(python::checkout_manual)') ;;
         docs/*) filters+=('kind(lib)' "$(it 'docs|cli::doctor|ledger::(backups|own_transaction_docs)|server::(redis_acl|tls)')") ;;
         *.md) ;;
         tests/robustness/*) before+=(go-lint test-needs test-binaries) after+=(history-tests) ;;

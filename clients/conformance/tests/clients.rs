@@ -195,6 +195,7 @@ fn checkout() -> Vec<Trial> {
     };
     let mut tests = vec![
         pytest("python", "schema", ""),
+        pytest("python", "manual", ""),
         pytest("languages", "takeover", ""),
     ];
     for language in ["rust", "typescript", "python", "go", "java"] {

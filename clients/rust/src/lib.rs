@@ -1,7 +1,7 @@
 //! The Rust client for Claimlock: idempotency keys and distributed locks over gRPC.
 //!
 //! ```no_run
-//! use claimlock_client::{Client, Idempotency, Request, Response, WorkError};
+//! use claimlock_client::{Client, Idempotency, Policy, Request, Response, WorkError};
 //!
 //! # async fn charge() -> Result<Vec<u8>, std::io::Error> { Ok(Vec::new()) }
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -9,6 +9,7 @@
 //!
 //! let request = Request::new("order-1001")
 //!     .operation("POST /v1/charges")
+//!     .on_lease_over(Policy::MarkUncertain) // After a crash, do not charge again.
 //!     .json(br#"{"amount": 100}"#.to_vec());
 //! let answer = client
 //!     .idempotent(&request, async |_claim| {

@@ -1,6 +1,6 @@
 """Decorators for synchronous and asynchronous functions, and the default clients.
 
->>> @idempotent("charge-{order_id}", operation="charge")
+>>> @idempotent("charge-{order_id}", operation="charge", on_lease_over="mark_uncertain")
 ... def charge(order_id: str, amount: int) -> dict[str, str]: ...
 
 >>> @locked("report-{day}", wait=5)
