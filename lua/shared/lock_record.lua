@@ -24,7 +24,7 @@ local EXCLUSIVE = 'EXCLUSIVE'
 
 -- A waiter is a MessagePack array. Append new fields.
 local CALL, SERVICE, WANTED_MODE, WANTED_LIMIT = 1, 2, 3, 4
-local WAITER_NAME = 5                -- absent if a released server queued it, or a heartbeat restored it
+local WAITER_NAME = 5                -- absent if a server before 0.3.0 queued it, or a heartbeat restored it
 
 -- The most fields in the spent hash. Redis stores up to 128 compactly.
 local SPENT_MOST = 126

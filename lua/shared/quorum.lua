@@ -11,7 +11,7 @@
 local TOKEN, NONCE, ATTEMPT, ENDS_AT, FENCE, STATE = 1, 2, 3, 4, 5, 6
 local LEASE, ACQUIRED_AT, HOLD_UNTIL, DELAY, OWNER, IS_SEALED = 8, 9, 10, 11, 12, 14
 
--- A waiter is a MessagePack array. It has no name if a released server queued it, or a heartbeat restored it.
+-- A waiter is a MessagePack array. It has no name if a server before 0.3.0 queued it, or a heartbeat restored it.
 local INSTANCE, WAITER_NONCE, HEARTBEAT_DEADLINE, TICKET, WAITER_NAME = 1, 2, 3, 4, 5
 
 local REASONS = {RELEASED, 'FORCED', 'TAKEN_OVER', RELEASED = RELEASED_INDEX, FORCED = 2, TAKEN_OVER = 3}
