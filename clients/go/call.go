@@ -132,8 +132,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			giveUp = earliest(limit, time.Now().Add(failure.RetryAfter+c.timeout))
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
-		spendsBudget := isOverload(failure) ||
-			failure.Code == codes.DeadlineExceeded && isOverload(c.limiter.explain(time.Now(), method, failure))
+		spendsBudget := isOverload(failure) || failure.Code == codes.DeadlineExceeded && c.limiter.isActive(time.Now())
 		if !(rotated || upgrading || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
 			limited && spendsBudget && !c.limiter.mayRetry() {
 			return sent, c.limiter.explain(time.Now(), method, last)
@@ -194,7 +193,9 @@ func (c *Client) attempt(
 	if failure.Reason == "" && time.Until(deadline) < minAttemptTime && failure.Is(ErrUnavailable) {
 		failure.Code = codes.DeadlineExceeded
 	}
-	if failure.Code == codes.DeadlineExceeded && failure.Reason == "" && time.Since(sent) >= minUnresponsive {
+	// During an overload the connection is merely busy, and replacing it would add load.
+	busy := pool == c.pool && c.limiter.isActive(time.Now())
+	if failure.Code == codes.DeadlineExceeded && failure.Reason == "" && time.Since(sent) >= minUnresponsive && !busy {
 		pool.retire(ch)
 	}
 	return failure

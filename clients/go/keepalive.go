@@ -40,6 +40,7 @@ type pendingRenewal struct {
 	lease   *lease
 	sent    time.Time
 	tied    bool // The request had end_on_close.
+	late    bool // It has timed out. Its response still extends the lease, because the fallback may be slower.
 	renewed chan bool
 }
 
@@ -83,7 +84,8 @@ func (c *Client) renewOnStream(ctx context.Context, l *lease, timeout time.Durat
 		case <-timer.C:
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			delete(s.pending, request.RequestId)
+			p.late = true
+			s.pending[request.RequestId] = p
 			if s.retireLocked() {
 				c.renewals.retire(s.channel)
 				time.AfterFunc(streamCloseDelay, s.cancel)
@@ -163,7 +165,7 @@ func (s *stream) receive(response *pb.KeepAliveResponse) {
 	renewed := l.applyLocked(p.sent, response) == nil
 	p.renewed <- renewed
 	switch {
-	case l.stopped:
+	case l.stopped, p.late:
 	case p.tied: // Any response shows that the connection works.
 		l.checkLocked()
 		l.tieLocked(p.sent)

@@ -131,12 +131,17 @@ func (l *limiter) finish(now, sent time.Time, err error) {
 	l.admitLocked(now)
 }
 
-// explain reports a timeout or a lost connection during an overload as OVERLOADED, so that no route fails open.
-func (l *limiter) explain(now time.Time, method string, e *RPCError) *RPCError {
+// isActive reports whether a responding server has recently shown signs of overload.
+func (l *limiter) isActive(now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	return now.Before(l.activeUntil)
+}
+
+// explain reports a timeout or a lost connection during an overload as OVERLOADED, so that no route fails open.
+func (l *limiter) explain(now time.Time, method string, e *RPCError) *RPCError {
 	noResponse := e.Code == codes.DeadlineExceeded || e.Code == codes.Unavailable && e.Reason == ""
-	if !noResponse || !acquires(method) || !now.Before(l.activeUntil) {
+	if !noResponse || !acquires(method) || !l.isActive(now) {
 		return e
 	}
 	return overloadError("server overloaded: no response; retry with the same token", e.noEffect)

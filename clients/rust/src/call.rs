@@ -255,6 +255,8 @@ impl Client {
                     if !failure.is_from_server() {
                         match bypass {
                             Some(channel) => channel.retire(tried),
+                            // The connection is merely busy, and replacing it would add load.
+                            None if self.shared.limiter.is_active() => {}
                             None => self.shared.replace_silent(tried),
                         }
                     }

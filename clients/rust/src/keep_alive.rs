@@ -16,6 +16,7 @@ use crate::time::later;
 pub(crate) use leases::EndOnClose;
 use leases::Lease;
 use prost_types::Duration as Wire;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use stream::{Command, RenewalResult};
@@ -73,8 +74,8 @@ impl StreamLease {
         loop {
             let half = deadline.saturating_duration_since(Instant::now()) / 2;
             let timeout = half.min(self.client.call_timeout);
-            let reply = tokio::time::timeout(timeout, self.renew_on_stream()).await;
-            match reply {
+            let mut pending = pin!(self.renew_on_stream());
+            match tokio::time::timeout(timeout, &mut pending).await {
                 Ok(Some(Err(failure))) if failure.kind == FailureKind::Unavailable => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     let Some(pause) = backoff.next(failure.retry_after, left, MAX_BACKOFF) else {
@@ -88,7 +89,14 @@ impl StreamLease {
                 _ if self.lease.is_disconnected.load(Ordering::Relaxed) => {
                     return Err(Failure::stream_is_down());
                 }
-                Ok(None) | Err(_) => return unary(deadline).await,
+                Ok(None) => return unary(deadline).await,
+                // A busy server responds to the earlier request first.
+                Err(_) => {
+                    return tokio::select! {
+                        Some(Ok(late)) = pending => Ok(late),
+                        result = unary(deadline) => result,
+                    };
+                }
             }
         }
     }

@@ -123,3 +123,15 @@
   steps: [
     *spend, *spend, *spend, *spend, *spend, *spend, *spend, {asked: Claim, times: 57},
     *try, {asked: AcquireLock, times: 1}, {asked: ReleaseLock, times: 1}]
+
+- name: busy connection is not replaced
+  standIn:
+    Claim: [status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}]
+    Abandon: [silence]
+    Complete: [response: {completed: {}}]
+  steps:
+    - {do: call, with: &complete {method: Complete, request: {key: k}}, ok: {}}
+    - {do: call, with: {method: Claim, request: {key: k}}, error: {reason: OVERLOADED}}
+    - {do: call, with: {method: Abandon, request: {key: k}, timeoutMs: 600}, error: {}}
+    - {do: call, with: *complete, ok: {}}
+    - {asked: Complete, times: 2, each: {peer: {$same: connection}}}

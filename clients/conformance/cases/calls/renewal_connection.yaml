@@ -19,3 +19,17 @@
     - {asked: RenewClaim, times: *some}
     - {do: checkpoint, with: {of: c, data: {$bytes: half}}, ok: {outcome: saved}}
     - {asked: RenewClaim, times: {$atLeast: 2}, each: *apart}
+
+# The client falls back to a unary renewal after 2.5 s.
+- name: late renewal response counts
+  standIn:
+    AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 6s}}]
+    KeepAlive: [renewedAfter: 3000, silence]
+    RenewLock: [silence]
+    ReleaseLock: [response: {released: {}}]
+  steps:
+    - {do: tryLock, with: {as: l, resource: r, leaseMs: 60000}, ok: {outcome: acquired}}
+    - {do: lost, with: {of: l}, started: lost}
+    - pass: 7000
+    - pending: lost
+    - {do: release, with: {of: l}, ok: {outcome: released}}

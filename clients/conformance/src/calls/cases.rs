@@ -89,6 +89,8 @@ pub enum StubResponse {
     Silence,
     /// Renews every lease on a KeepAlive stream.
     Renewed,
+    /// The same, with a delay in milliseconds.
+    RenewedAfter(u64),
     /// Reports every lease on a KeepAlive stream as lost, with this reason number.
     Lost(i32),
 }

@@ -106,11 +106,13 @@ enum Prepared {
     Message(Bytes),
     Status(Status),
     Silence,
-    Leases(Value),
+    /// The outcome of every KeepAlive message, and its delay.
+    Leases(Value, Duration),
 }
 
 impl Prepared {
     fn new(name: &str, response: &StubResponse) -> Result<Self> {
+        let renewed = json!({"renewed": {"fencingToken": "1"}});
         Ok(match response {
             StubResponse::Response(value) => {
                 let bytes = json::to_bytes(&format!("{name}Response"), value);
@@ -119,10 +121,12 @@ impl Prepared {
             StubResponse::Bytes(digits) => Self::Message(parse_hex(digits)?.into()),
             StubResponse::Status(spec) => Self::Status(status(spec)?),
             StubResponse::Silence => Self::Silence,
-            StubResponse::Renewed => Self::Leases(json!({"renewed": {"fencingToken": "1"}})),
-            StubResponse::Lost(reason) => {
-                Self::Leases(json!({"lost": {"reason": reason, "detail": "stub"}}))
-            }
+            StubResponse::Renewed => Self::Leases(renewed, Duration::ZERO),
+            StubResponse::RenewedAfter(ms) => Self::Leases(renewed, Duration::from_millis(*ms)),
+            StubResponse::Lost(reason) => Self::Leases(
+                json!({"lost": {"reason": reason, "detail": "stub"}}),
+                Duration::ZERO,
+            ),
         })
     }
 }
@@ -201,7 +205,7 @@ impl Handler {
         match self.record(&name, request.metadata(), message) {
             Prepared::Message(bytes) => Ok(Response::new(bytes)),
             Prepared::Status(status) => Err(status),
-            Prepared::Silence | Prepared::Leases(_) => std::future::pending().await,
+            Prepared::Silence | Prepared::Leases(..) => std::future::pending().await,
         }
     }
 
@@ -211,8 +215,8 @@ impl Handler {
     ) -> std::result::Result<Response<ResponseStream>, Status> {
         // The stream is recorded as `KeepAlive`, and each message as `KeepAliveRequest`.
         let metadata = request.metadata().clone();
-        let outcome = match self.record("KeepAlive", &metadata, Value::Null) {
-            Prepared::Leases(outcome) => outcome,
+        let (outcome, delay) = match self.record("KeepAlive", &metadata, Value::Null) {
+            Prepared::Leases(outcome, delay) => (outcome, delay),
             Prepared::Status(status) => return Err(status),
             Prepared::Message(_) | Prepared::Silence => {
                 return Ok(Response::new(Box::pin(tokio_stream::pending())));
@@ -234,6 +238,10 @@ impl Handler {
             response
                 .map(Bytes::from)
                 .map_err(|error| Status::internal(error.to_string()))
+        });
+        let responses = responses.then(move |response| async move {
+            tokio::time::sleep(delay).await;
+            response
         });
         Ok(Response::new(Box::pin(responses)))
     }
@@ -282,7 +290,7 @@ impl Handler {
         {
             Prepared::Message(bytes) => (*response_field, bytes),
             Prepared::Status(status) => (ERROR_FIELD, call_error(&status)),
-            Prepared::Silence | Prepared::Leases(_) => return Ok(None),
+            Prepared::Silence | Prepared::Leases(..) => return Ok(None),
         };
         let request_id = message["requestId"].as_str().and_then(|id| id.parse().ok());
         let mut encoded = Vec::new();

@@ -215,7 +215,7 @@ impl StreamTask {
     /// Sends the request for a command. The outgoing queue must have capacity.
     fn send(&mut self, stream: &mut Stream, command: Command) {
         let (lease, responder) = match command {
-            // The caller has fallen back to a unary RPC or no longer needs the renewal.
+            // The caller no longer needs the renewal.
             Command::Renew(_, reply) if reply.is_closed() => return,
             Command::Renew(lease, _) if lease.is_detached.load(Ordering::Relaxed) => return,
             Command::Renew(lease, reply) => {

@@ -106,7 +106,13 @@ export class KeepAlive {
     const backoff = new Backoff();
     for (;;) {
       const streamTimeout = Math.min((limit - now()) / 2, this.#rpc.settings.callTimeout);
-      const response = await this.#renewOnStream(managed, streamTimeout);
+      const pending = this.#renewOnStream(managed).then((response) => ({ response }));
+      const stream = this.#stream;
+      const inTime = await withTimeout(streamTimeout, pending, UNREF);
+      if (inTime === undefined) {
+        stream?.retireSession();
+      }
+      const response = inTime?.response;
       if (response instanceof ClaimlockError && response.kind === "UNAVAILABLE") {
         const pause = backoff.next(response.retryAfter, limit - now(), MAX_BACKOFF);
         if (pause === undefined || stopped.aborted) {
@@ -119,7 +125,10 @@ export class KeepAlive {
         // A unary renewal would not stop the server from ending the lease along with the broken stream.
         return new ClaimlockError("UNAVAILABLE", "the keep-alive stream is down");
       } else {
-        return await unary(limit, stopped).catch((error: unknown) => error as ClaimlockError);
+        const fallback = unary(limit, stopped).catch((error: unknown) => error as ClaimlockError);
+        // A busy server responds to the earlier request first.
+        const late = pending.then(({ response }) => (response && "leaseLeft" in response ? response : fallback));
+        return await Promise.race([fallback, late]);
       }
     }
   }
@@ -168,7 +177,7 @@ export class KeepAlive {
     this.#idle.clear();
   }
 
-  async #renewOnStream(managed: ManagedLease, timeout: number): Promise<Renewal | ClaimlockError | undefined> {
+  async #renewOnStream(managed: ManagedLease): Promise<Renewal | ClaimlockError | undefined> {
     if (managed.isDetached) {
       return undefined;
     }
@@ -185,16 +194,8 @@ export class KeepAlive {
       return undefined;
     }
     managed.streamId = this.#streamId;
-    const sent = stream.send(this.#message(managed.lease, { detach: false }));
-    const inTime = await withTimeout(
-      timeout,
-      sent.then((response) => ({ response })),
-      UNREF,
-    );
-    if (inTime === undefined) {
-      stream.retireSession();
-    }
-    return inTime?.response && this.#parseRenewal(inTime.response, managed);
+    const response = await stream.send(this.#message(managed.lease, { detach: false }));
+    return response && this.#parseRenewal(response, managed);
   }
 
   #message(lease: StreamLease, { detach }: { detach: boolean }): KeepAliveRequest {

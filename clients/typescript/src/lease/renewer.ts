@@ -159,6 +159,7 @@ export class LeaseRenewer {
     this.#next = sent + this.#interval();
     this.#renewing = new AbortController();
     const result = await this.#renew(limit, this.#renewing.signal).catch((error: ClaimlockError) => error);
+    this.#renewing?.abort("the fallback is no longer needed");
     this.#renewing = undefined;
     if (this.#isStopped) {
       return;

@@ -31,9 +31,11 @@ export class Connection {
   readonly #current = new Map<Lane, Promise<Session>>();
   readonly #connected = new Map<Lane, Session>();
   readonly #open = new Set<Session>();
+  readonly #isOverloaded: () => boolean;
   #isClosed = false;
 
-  constructor(settings: ResolvedSettings) {
+  constructor(settings: ResolvedSettings, isOverloaded: () => boolean = () => false) {
+    this.#isOverloaded = isOverloaded;
     this.label = settings.endpoints.map(({ origin }) => origin).join(",");
     this.#settings = settings;
     this.#endpoints = settings.endpoints.map((url) => ({ url, addresses: new RoundRobin() }));
@@ -57,6 +59,13 @@ export class Connection {
       this.#current.set(lane, this.#connect(lane));
     }
     return this.session(lane);
+  }
+
+  /** Retires a session on which a call timed out. During an overload it is merely busy, and that would add load. */
+  reportTimeout(session: Session | undefined): void {
+    if (!this.#isOverloaded() || session !== this.#connected.get("calls")) {
+      session?.retire();
+    }
   }
 
   /** Rereads the TLS files, and retires every session if they have changed. */

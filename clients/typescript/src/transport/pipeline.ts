@@ -122,7 +122,7 @@ interface PendingCall {
 /** One stream, and the calls in flight on it. */
 class CallStream implements GrpcStreamListener {
   #isRetired = false;
-  readonly #endpoint: string;
+  readonly #connection: Connection;
   readonly #stream: GrpcStream;
   readonly #pending = new Map<bigint, PendingCall>();
   /** One timer for the earliest deadline. A timer per call would dominate the cost. */
@@ -135,7 +135,7 @@ class CallStream implements GrpcStreamListener {
   readonly #onUnimplemented: () => void;
 
   constructor(connection: Connection, headers: Record<string, string>, onUnimplemented: () => void) {
-    this.#endpoint = connection.label;
+    this.#connection = connection;
     this.#onUnimplemented = onUnimplemented;
     // Pending calls keep the process alive; an idle stream does not.
     this.#deadlineTimer = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => this.#expireCalls());
@@ -155,7 +155,7 @@ class CallStream implements GrpcStreamListener {
       return new Cancelled(signal.reason);
     }
     if (left <= 0) {
-      return deadlineExceeded(this.#endpoint);
+      return deadlineExceeded(this.#connection.label);
     }
     const timeout = toWire(Math.min(Math.max(1, left), MAX_TIMEOUT), "timeout");
     let message: Uint8Array;
@@ -167,7 +167,7 @@ class CallStream implements GrpcStreamListener {
         call,
       });
     } catch (error) {
-      return toClaimlockError(error, this.#endpoint);
+      return toClaimlockError(error, this.#connection.label);
     }
     if (message.byteLength > MAX_MESSAGE) {
       return tooLarge(message.byteLength);
@@ -255,7 +255,7 @@ class CallStream implements GrpcStreamListener {
   }
 
   #broken(why: string): ClaimlockError {
-    return new ClaimlockError("UNAVAILABLE", `${this.#endpoint}: pipeline stream failed: ${why}`);
+    return new ClaimlockError("UNAVAILABLE", `${this.#connection.label}: pipeline stream failed: ${why}`);
   }
 
   #settle(requestId: bigint, result: CallResult): void {
@@ -283,8 +283,8 @@ class CallStream implements GrpcStreamListener {
     let next = Number.POSITIVE_INFINITY;
     for (const [requestId, { deadline }] of this.#pending) {
       if (deadline <= time) {
-        this.#stream.session?.retire();
-        this.#cancel(requestId, deadlineExceeded(this.#endpoint));
+        this.#connection.reportTimeout(this.#stream.session);
+        this.#cancel(requestId, deadlineExceeded(this.#connection.label));
       } else {
         next = Math.min(next, deadline);
       }

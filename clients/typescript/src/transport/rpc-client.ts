@@ -51,7 +51,7 @@ export class RpcClient {
 
   constructor(settings: ResolvedSettings) {
     this.settings = settings;
-    this.connection = new Connection(settings);
+    this.connection = new Connection(settings, () => this.#limiter.isActive(now()));
     this.#pipeline = settings.pipeline ? new Pipeline(this.connection, () => this.headers()) : undefined;
     void prepareTraces();
   }

@@ -53,7 +53,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
     });
     const unlisten = onAbort(signal, () => stream.end(new Cancelled(signal?.reason)));
     const timer = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => {
-      stream.session?.retire();
+      connection.reportTimeout(stream.session);
       stream.end(stream.session === undefined ? neverSent(label) : deadlineExceeded(label));
     });
     timer.set(deadline);

@@ -19,6 +19,7 @@ from ..v1 import coordination_pb2 as pb
 from . import clock, failure, stream
 from .endpoints import Endpoint
 from .forks import grpc
+from .limiter import Limiter
 from .poller import Poller
 from .stream import Stream, post, wake
 
@@ -87,7 +88,13 @@ class Route:
 class Channel:
     """A channel with its own connection, which opens on the first call. Use only on the core's loop."""
 
-    def __init__(self, route: Route, capacity: int, more_options: tuple[tuple[str, int], ...] = ()) -> None:
+    def __init__(
+        self,
+        route: Route,
+        capacity: int,
+        more_options: tuple[tuple[str, int], ...] = (),
+        limiter: Limiter | None = None,
+    ) -> None:
         self.route = route
         self.capacity = capacity
         """How many more waiters the channel accepts."""
@@ -97,6 +104,7 @@ class Channel:
         self.was_refused = False
         """Whether its first connection failed promptly, unlike one to a frozen server."""
         self.is_retired = False
+        self._limiter = limiter
         self._is_closed = False
         self._users = 0
         self._deadlines: dict[asyncio.Future[None], float] = {}
@@ -210,7 +218,9 @@ class Channel:
             self.has_failed = True
             self.was_refused = is_new and failure.is_connect_failure(error)
         elif isinstance(error, DeadlineExceeded) and not error.reason:
-            self.has_failed |= not is_new
+            # During an overload the connection is merely busy, and replacing it would add load.
+            is_busy = self._limiter is not None and self._limiter.is_active(self._loop.time())
+            self.has_failed |= not (is_new or is_busy)
         return error
 
     def timed_out(self) -> CallFailed:

@@ -267,7 +267,7 @@ class KeepAlive:
         self._state = _State.OPENING
         self._opened_at = self._now()
         self._ended = asyncio.get_running_loop().create_future()
-        number = self._number
+        number, waiting = self._number, self._waiting
 
         def is_current() -> bool:
             return number == self._number and self._stream is not None
@@ -278,6 +278,13 @@ class KeepAlive:
                 self._leases.move_to(number)
 
         def on_message(message: pb.KeepAliveResponse) -> None:
+            if message.HasField("renewed") and (request := waiting.get(message.request_id)):
+                sent, lease, future, detaches = request
+                # A busy server responds to a renewal that has timed out sooner than to its fallback. A replaced
+                # stream proves nothing about an end_on_close lease.
+                if future.done() and not detaches and lease.end_on_close is None:
+                    lease.events.renewed_late = (sent, from_wire(message.renewed.lease_left))
+                    lease.events.wake()
             if is_current():
                 self._on_message(message)
 
@@ -463,7 +470,6 @@ class StreamRenewal:
             await asyncio.wait([future], timeout=timeout)
         if future.done():
             return future.result()
-        # Discard a late response.
         future.cancel()
         self._keep_alive.on_timeout(sent)
         return None

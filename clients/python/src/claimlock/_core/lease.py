@@ -67,6 +67,8 @@ class LeaseEvents:
         """A loss reported by the server."""
         self.disconnected: tuple[float, float] | None = None
         """For ``end_on_close``: when the stream broke, and until when there can be no other holder."""
+        self.renewed_late: tuple[float, float] | None = None
+        """For a renewal that succeeded after its timeout: when it was sent, and the lease that it returned."""
         self.renew = False
         """Requests an immediate renewal."""
         self._is_new = False
@@ -134,6 +136,8 @@ class Renewer:
             while not renewing.done():
                 if not (self._apply_events() and self._check_expiry()):
                     return False
+                if self._until > deadline:
+                    return True  # A late response has renewed the lease.
                 await self._events.wait(None if self._is_lost() else self._until)
             return self._apply_renewal(sent, renewing)
         finally:
@@ -152,21 +156,27 @@ class Renewer:
         if isinstance(response, Loss):
             self._loss.notify(response)
             return False
+        self._extend(sent, response.lease_left)
+        return True
+
+    def _extend(self, sent: float, lease_left: float) -> None:
         # A renewal sent before the disconnect does not prove that the lease survived it.
         if self._disconnected_at is None or sent > self._disconnected_at:
             self._disconnected_at = None
-            self._until = max(self._until, sent + response.lease_left)
+            self._until = max(self._until, sent + lease_left)
             self._loss.valid_until(self._until)
             now = asyncio.get_running_loop().time()
             if now < self._until and self._terms.on_expiry is OnExpiry.KEEP_RENEWING:
                 self._loss.clear()
-        return True
 
     def _apply_events(self) -> bool:
         events = self._events
         if events.lost is not None:
             self._loss.notify(events.lost)
             return False
+        if events.renewed_late is not None:
+            self._extend(*events.renewed_late)
+            events.renewed_late = None
         if events.disconnected is not None:
             self._disconnected_at, valid_until = events.disconnected
             self._until = min(self._until, valid_until)

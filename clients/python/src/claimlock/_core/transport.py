@@ -143,7 +143,8 @@ class Transport:
             return
         if (tls := self.config.tls) is not None:
             tls.reload()
-        primary = Channel(Route(endpoint, target, tls.credentials() if tls else None), _MAX_PRIMARY_WAITERS)
+        route = Route(endpoint, target, tls.credentials() if tls else None)
+        primary = Channel(route, _MAX_PRIMARY_WAITERS, limiter=self.limiter)
         for channel in self._current():
             self._retire(channel)
         self._channels, self._renewals, self._share_until = [primary], None, 0.0

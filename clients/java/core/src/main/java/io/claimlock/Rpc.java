@@ -208,7 +208,11 @@ final class Rpc {
         }
         mayHaveEffect |=
             wasSent && !latest.isRejection() && !(isNewWork && latest.wasNotExecuted());
-        report(source, channel, latest);
+        boolean isOverloaded = limiter != null && limiter.isActive(now());
+        // During an overload the connection is merely busy, and replacing it would add load.
+        if (!(isOverloaded && source == channels && latest.kind() == Kind.DEADLINE_EXCEEDED)) {
+          report(source, channel, latest);
+        }
         // An earlier failure says more than a timeout.
         failure = failure != null && latest.kind() == Kind.DEADLINE_EXCEEDED ? failure : latest;
         if (!isRetryable(latest, source, channel, bearer)) {
@@ -227,7 +231,6 @@ final class Rpc {
           failures = wasWaiting ? 0 : failures;
         }
         long slack = Math.min(limit, lastContact + timeout) - now() - retryAfter;
-        boolean isOverloaded = limiter != null && limiter.isActive(now());
         boolean spendsBudget =
             latest.isOverload() || (isOverloaded && latest.kind() == Kind.DEADLINE_EXCEEDED);
         if (slack < MIN_ATTEMPT_TIME || (isLimited && spendsBudget && !limiter.mayRetry())) {
