@@ -107,6 +107,8 @@ pairs() { # service, more flags
   bench "$1" .perSecond --complete --in-flight "$CALLERS" --retention 24h --duration "${SECONDS_EACH}s" --warm-up 1s ${BENCH_FLAGS:-} "${@:2}"
 }
 rival() {
+  # Unlike the server, pgbench aborts at a lock timeout, which a busy machine can cause.
+  sql pgbench 'ALTER FUNCTION claimlock.claim SET lock_timeout = 0; ALTER FUNCTION claimlock.complete_claim SET lock_timeout = 0'
   "$bin/pgbench" -h "$dir" -U postgres -n -M prepared -c "$CONNECTIONS" -j 2 -T "$SECONDS_EACH" \
     -f benches/ledger/pair.sql pgbench 2>"$dir/pgbench.log" | sed -n 's/^tps = \([0-9.]*\).*/\1/p'
 }
