@@ -4,7 +4,10 @@ import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.locks.LockSupport;
 
-/** The adaptive concurrency limit and the retry budget for new work. See docs/operations/memory-and-overload.md. */
+/**
+ * The adaptive concurrency limit and the retry budget for new work. See
+ * docs/operations/memory-and-overload.md.
+ */
 final class Limiter {
   /** Calls beyond a connection's streams queue in the client, where no server can reject them. */
   private static final int MAX_STREAMS = 1000;
