@@ -24,7 +24,7 @@ use crate::access::Authenticator;
 use crate::coordinator::{Coordinator, QuotaCounter};
 use crate::metrics::Metrics;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -64,6 +64,10 @@ pub(crate) async fn serve_with(
     shutdown: GracefulShutdown,
 ) {
     let (settings, http_api) = (options.settings, options.http_api);
+    if http_api {
+        // Otherwise the first HTTP call would wait for this before its deadline starts to count.
+        LazyLock::force(&descriptors::POOL);
+    }
     stall_detector::start();
     let middleware = Middleware {
         observer: Observer::new(&metrics, &DESCRIPTOR_SETS),

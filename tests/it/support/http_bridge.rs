@@ -37,6 +37,8 @@ pub fn wrap(grpc: Channel, address: Option<SocketAddr>) -> Channel {
     if !is_active() {
         return grpc;
     }
+    // Decodes the descriptors now, and not while a call's deadline is running.
+    json::from_bytes("ClaimRequest", &[]).unwrap();
     let http1 = Client::builder(TokioExecutor::new()).build_http();
     let bridge = Bridge {
         grpc,
