@@ -111,8 +111,8 @@ scripts! {
     INSPECT_CLAIM: CLAIMS / "inspect_claim", Safe;
     INDEX_CLAIM: CLAIMS / "index_claim" + fast, Safe;
     READ_INDEX: CLAIMS / "read_index", Safe;
-    PEEK_CLAIM: CLAIMS / "peek_claim", Safe;
-    MIRROR_CLAIM: CLAIMS / "mirror_claim", Safe;
+    PEEK_CLAIM: CLAIMS / "peek_claim" + fast, Safe;
+    MIRROR_CLAIM: CLAIMS / "mirror_claim" + fast, Safe;
     EXPORT_CLAIM: CLAIMS / "export_claim", Safe;
     ACQUIRE_LOCK: LOCKS / "acquire_lock" + fast, Safe;
     KEEP_WAITING: LOCKS / "keep_waiting", Safe;

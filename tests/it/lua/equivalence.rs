@@ -156,6 +156,7 @@ async fn compare_histories(
     let required = match family {
         "lock" => "acquired held queued renewed released undone waiting other_mode lost late",
         "quorum" => "accepted holding blocked contended freed RELEASED FORCED TAKEN_OVER late",
+        "cache" => "mirrored older foreign ask in_flight replay late",
         _ => "claimed in_flight replay mismatch uncertain completed other abandoned lost late",
     };
     for outcome in required.split(' ') {
@@ -182,6 +183,11 @@ async fn claim_scripts() {
 }
 
 #[tokio::test]
+async fn cache_scripts() {
+    compare("cache", assemble, general_path, 2).await;
+}
+
+#[tokio::test]
 async fn lock_scripts() {
     // Seed 3 is long enough to trim the spent tokens.
     let histories = [(0, 250), (1, 250), (3, 550)];
@@ -196,6 +202,11 @@ async fn quorum_scripts() {
 #[tokio::test]
 async fn stress_claim_scripts() {
     compare("claim", assemble, general_path, 8).await;
+}
+
+#[tokio::test]
+async fn stress_cache_scripts() {
+    compare("cache", assemble, general_path, 12).await;
 }
 
 #[tokio::test]
@@ -224,7 +235,20 @@ async fn common_calls_take_fast_path() {
         let rest = format!("n,#1,#0,#{fence},h,#1000,#1000,#0,#0,#0,#0,#0");
         format!("run,{DIGEST},here,,0,{token},{rest}")
     };
+    // The state doubles as the version.
+    let mirror = |state, response| {
+        let times = "#1000,#900000,#1000000,#0,#0,,#900000000,#0";
+        let row = format!("#{state},#1,#{state},a,#1,#1,#1,#1,{times},print,op,h,#0,,#0,0,,,");
+        format!(",,0,#{START},{row},{response},#{START},#9")
+    };
     for (script, arguments, outcome) in [
+        ("peek_claim", "a,1,,1,9,print".to_owned(), "ask"),
+        ("mirror_claim", mirror(1, "0,,0,0,0"), "mirrored"),
+        (
+            "mirror_claim",
+            mirror(2, "1,ok,#900000000,#0,#2"),
+            "mirrored",
+        ),
         ("quorum_reserve", member("a", "n,#1,no,#1,#0"), "accepted"),
         ("quorum_commit", commit("a", 1), "holding"),
         ("quorum_release", member("a", "RELEASED"), "freed"),
@@ -246,7 +270,7 @@ async fn common_calls_take_fast_path() {
         let family = family_of(script);
         let call = Call::new(
             script,
-            calls::keys(family, 0),
+            calls::keys(family, (script == "mirror_claim").into()),
             Common::default(),
             &arguments,
         );

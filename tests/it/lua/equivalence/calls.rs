@@ -51,6 +51,17 @@ const CLAIM_CALLS: Table = &[
     ("end_claim", 1, "here.1,9000"),
 ];
 
+/// Here the choices include the token. Numbers differ between fields, so that a swap shows.
+#[rustfmt::skip]
+const CACHE_CALLS: Table = &[
+    ("mirror_claim", 6, "|here,|here.1,NOW,#NOW|#5,#NOW|#7,#3,#1|#2|#2|#2|#0|#3|#4,a|b,#11,#12,#13,#1|#2,#14,#15,\
+        #900000|#-16,#17,#18,|19,#700000000|#-20,#21,print,op,holder,#0|#1,checkpoint,#22,0|1,reason,origin,digest,\
+        1|0|0|2,body|LARGE,#700000001|#50000,#201,#4,#NOW,#9|#8|#0"),
+    ("peek_claim", 2, "c|a,1|2,|here,3|4,9,print|other"),
+];
+/// What may follow the arguments of `mirror_claim`: a spent token, or options.
+const CACHE_SUFFIXES: &str = "|,b,TAKEN_OVER,900000,1,|,5000000|,brief";
+
 #[rustfmt::skip]
 const LOCK_CALLS: Table = &[
     ("acquire_lock", 24, "n|m,holder,900|50|3000,EXCLUSIVE|SHARED,0|2,0|300,0|200,join|no|last,here|there,0|NOW,0|1"),
@@ -124,7 +135,10 @@ impl Generator {
             1..4 => self.random.random_range(0..4 * SECOND),
             _ => self.random.random_range(1..SECOND / 20),
         };
-        let steps_per_resource = if self.family == "claim" { 8 } else { 60 };
+        let steps_per_resource = match self.family {
+            "claim" | "cache" => 8,
+            _ => 60,
+        };
         if !self.fills_spent_tokens && self.random.random_ratio(1, steps_per_resource) {
             self.resource = self.random.random_range(0..12);
             self.queue.clear();
@@ -144,6 +158,7 @@ impl Generator {
             "lock" if self.fills_spent_tokens => SPENDING_CALLS,
             "lock" => LOCK_CALLS,
             "quorum" => QUORUM_CALLS,
+            "cache" => CACHE_CALLS,
             _ => CLAIM_CALLS,
         };
         let weighted: Vec<_> = (table.iter())
@@ -175,9 +190,14 @@ impl Generator {
             _ if self.family == "quorum" => QUORUM_PREFIX.map(|c| self.choose(c)).to_vec(),
             _ => Vec::new(),
         };
-        arguments.push(self.token(script));
+        if self.family != "cache" {
+            arguments.push(self.token(script));
+        }
         for choices in choices.split_terminator(',') {
             arguments.push(self.choose(choices));
+        }
+        if script == "mirror_claim" {
+            *arguments.last_mut().unwrap() += &self.choose(CACHE_SUFFIXES);
         }
         if matches!(script, "quorum_commit" | "quorum_lease") {
             // When the request began. `lua::quorum` replays older requests.
