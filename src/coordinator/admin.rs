@@ -45,10 +45,14 @@ impl Coordinator {
         reader: Option<Operator>,
         limit: Instant,
     ) -> Result<Option<Inspected>, Failure> {
-        let claim = self
+        let suffix = self.claims.etag_suffix(limit).await;
+        let mut claim = self
             .claims
             .inspect_claim(&id, reader.is_some(), limit)
             .await?;
+        if let Some(claim) = &mut claim {
+            claim.etag += &suffix;
+        }
         if let Some((reader, claim)) = reader.zip(claim.as_ref())
             && !claim.checkpoint.is_empty()
         {

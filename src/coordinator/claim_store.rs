@@ -98,6 +98,7 @@ impl ClaimStore {
         request: &Change,
         limit: Instant,
     ) -> Result<(Resolved, Option<Record>), Failure> {
+        let request = &self.check_etag_suffix(request, limit).await?;
         match self {
             Self::Redis(store) => Ok((store.change_claim(request, limit).await?, None)),
             Self::Ledger(tiers) => boxed(|| tiers.resolve_claim(request, limit)).await,

@@ -62,7 +62,7 @@ pub(super) fn halfway_to(limit: Instant) -> Instant {
 }
 
 impl ClaimStore {
-    async fn sync_losses(
+    pub(super) async fn sync_losses(
         &self,
         acknowledge: Option<&str>,
         limit: Instant,

@@ -35,6 +35,11 @@ pub(crate) fn parse_id(id: &str) -> Result<String, InvalidValue> {
     )))
 }
 
+fn short_digest(bytes: &[u8]) -> String {
+    let digest = Sha256::digest(bytes).into_iter().take(ID_DIGITS / 2);
+    String::from_iter(digest.map(|byte| format!("{byte:02x}")))
+}
+
 /// One instance's copy of the records.
 #[derive(Debug, Default)]
 pub(crate) struct KnownLosses {
@@ -50,8 +55,7 @@ impl KnownLosses {
         if self.open().filter(|loss| loss.store == store).count() >= MAX_UNACKNOWLEDGED {
             return;
         }
-        let digest = Sha256::digest(evidence).into_iter().take(ID_DIGITS / 2);
-        let id = String::from_iter(digest.map(|byte| format!("{byte:02x}")));
+        let id = short_digest(evidence);
         self.by_id.entry(id.clone()).or_insert(DataLoss {
             id,
             store: store.to_owned(),
@@ -80,6 +84,16 @@ impl KnownLosses {
     /// The unacknowledged losses.
     pub(crate) fn open(&self) -> impl Iterator<Item = &DataLoss> {
         self.by_id.values().filter(|loss| !loss.is_acknowledged)
+    }
+
+    /// Identifies the recorded losses of claims, acknowledged or not. Empty if there are none.
+    pub(crate) fn etag_suffix(&self) -> String {
+        let losses = self.by_id.values().filter(|loss| loss.store != CACHE);
+        let ids = String::from_iter(losses.map(|loss| loss.id.as_str()));
+        match ids.is_empty() {
+            true => ids,
+            false => short_digest(ids.as_bytes()),
+        }
     }
 
     pub(crate) fn has_lost_claims(&self) -> bool {

@@ -9,6 +9,20 @@ use std::time::Duration;
 /// Index entries per read. Short enough not to delay requests.
 pub(crate) const INDEX_PAGE_SIZE: usize = 200;
 
+/// Matches no claim. A refused resolution is sent with it, so that the audit log has the attempt.
+pub(crate) const REFUSED_ETAG: &str = "refused";
+const RECORD_ETAG_DIGITS: usize = 16;
+
+/// Splits an etag into the store's digest of the record, and a suffix that identifies the data
+/// losses that were known when it was read.
+///
+/// A restore can bring back a claim that was forgotten and then paid by a retry. Forgetting it
+/// again would repeat the payment, so that resolution also requires the suffix to match.
+pub(crate) fn split_etag(etag: &str) -> (&str, &str) {
+    etag.split_at_checked(RECORD_ETAG_DIGITS)
+        .unwrap_or((etag, ""))
+}
+
 /// A claim with the details that a safe resolution needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Inspected {

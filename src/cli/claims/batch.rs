@@ -5,7 +5,9 @@ use std::future::ready;
 use std::pin::pin;
 
 use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::internal::proto::{ClaimInfo, Header, ResolveInspectedClaimRequest};
+use claimlock_client::internal::proto::{
+    ClaimInfo, ClaimState, Header, ResolveInspectedClaimRequest,
+};
 use claimlock_client::{Client, Failure, FailureKind};
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
@@ -16,6 +18,7 @@ use super::super::output::{self, Format, note};
 use super::super::progress::Progress;
 use super::super::table::Table;
 use super::{Claim, state};
+use crate::domain::uncertain::split_etag;
 
 /// After this many failed requests in a row, the remaining claims are not attempted.
 const MAX_CONSECUTIVE_FAILURES: u32 = 16;
@@ -66,7 +69,10 @@ impl Change {
     pub(super) async fn apply(&self, client: &Client, dry_run: bool) -> Result<Outcome, Failure> {
         let (applies, now) = if dry_run {
             let now = Claim::inspect(client, &self.claim.info, false).await?;
-            let is_same = |now: &Claim| now.details.etag == self.claim.details.etag;
+            let is_same = |now: &Claim| match self.resolution {
+                Resolution::Forget(_) => now.details.etag == self.claim.details.etag,
+                _ => split_etag(&now.details.etag).0 == split_etag(&self.claim.details.etag).0,
+            };
             let now = now.map(|(now, _)| now);
             (now.as_ref().is_some_and(is_same), now.map(|now| now.info))
         } else {
@@ -88,6 +94,10 @@ impl Change {
 /// Explains that a claim no longer matches what was inspected.
 pub(super) fn describe_change(now: Option<&ClaimInfo>) -> String {
     match now {
+        Some(now) if now.state() == ClaimState::Uncertain => format!(
+            "it has changed, or was read before a data loss, and is now uncertain with fencing token {}",
+            now.fencing_token
+        ),
         Some(now) => format!(
             "it has changed and is now {} with fencing token {}",
             state(now),

@@ -25,6 +25,7 @@ use super::super::{Error, exit};
 use super::batch::{Change, describe_change};
 use super::{Claim, bulk, fields, lookup, state, to_json};
 use crate::config::any_duration;
+use crate::domain::uncertain::REFUSED_ETAG;
 
 const HELP: &str = concat!(
     "\
@@ -69,8 +70,6 @@ body and value are base64. With --from and --tenant, a line of another tenant is
 
 /// `requires = "complete"` would not work: clap waives it when a conflicting flag is present.
 const OTHER_THAN_COMPLETE: [&str; 3] = ["forget", "erase_response", "extend"];
-/// Matches no claim. A refused resolution is sent with it, so that the audit log has the attempt.
-const REFUSED_ETAG: &str = "refused";
 
 /// Resolve claims manually
 ///

@@ -75,7 +75,7 @@ impl ClaimStore {
     }
 
     /// Waits until the stored records are known, and whether the ledger was replaced or restored.
-    async fn wait_for_records(&self, limit: Instant) -> Result<(), Failure> {
+    pub(super) async fn wait_for_records(&self, limit: Instant) -> Result<(), Failure> {
         if self.is_refusing() {
             return Ok(());
         }

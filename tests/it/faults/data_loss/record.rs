@@ -227,6 +227,81 @@ async fn recorded_by_name() {
     assert_refuses(&start("INC-2").await, "k").await;
 }
 
+cases! { restore_outdates_a_plan_to_forget:
+    redis(false),
+    ledger(true),
+}
+
+/// The stores are as a backup has them: without the resolution, and without the retry that paid.
+async fn restore_outdates_a_plan_to_forget(has_ledger: bool) {
+    let (redis, database) = (RedisServer::start().await, Database::create().await);
+    let ledger_url = database.url();
+    let mut flags = match has_ledger {
+        true => vec!["--ledger-url", &ledger_url],
+        false => Vec::new(),
+    };
+    let mut server = serve(&redis.url(), &flags).await;
+    let client = server.coordination().await;
+    for key in ["paid", "unpaid"] {
+        client.retry(strict_claim(key, "a")).await.claimed();
+        client.call(abandon(key, "a", AbandonEffect::Unknown)).await;
+    }
+    let (sh, list) = (
+        Shell::new(server.grpc),
+        "claims ls --state uncertain -o json",
+    );
+    let paid = sh.stdout(0, "claims get paid -o json").await;
+    let both = sh.stdout(0, list).await;
+    server.terminate().await;
+
+    if has_ledger {
+        redis.run("FLUSHALL").await;
+        let sql = database.connect().await;
+        sql.batch_execute("SELECT claimlock.restored()")
+            .await
+            .unwrap();
+    } else {
+        flags.push("--record-data-loss=INC-1");
+    }
+    let server = serve(&redis.url(), &flags).await;
+    let sh = Shell::new(server.grpc);
+    let resolve = async |code, plan: &str, action, result| {
+        std::fs::write(sh.path("plan"), plan).unwrap();
+        for mode in ["--dry-run", "--yes"] {
+            let line = format!("claims resolve --from plan --reason r {action} {mode}");
+            assert_contains(&sh.exits(code, &line).await.stdout, &[result]);
+        }
+    };
+    resolve(82, &both, "--forget", "before a data loss").await;
+    acknowledge(&server, &listed(&server, "id").await).await;
+    resolve(82, &both, "--forget", "before a data loss").await;
+    let client = server.coordination().await;
+    let retry = client.call(claim("unpaid", "b")).await;
+    assert!(matches!(retry, Outcome::Uncertain(_)), "{retry:?}");
+
+    resolve(0, &paid, "--complete --status 201", "complete").await;
+    resolve(0, &sh.stdout(0, list).await, "--forget", "forg").await;
+    client.call(claim("paid", "b")).await.replay();
+    client.call(claim("unpaid", "b")).await.claimed();
+}
+
+#[tokio::test]
+async fn forgetting_needs_the_records() {
+    let redis = RedisServer::start().await;
+    redis.run("SET cl:m:losses unreadable").await;
+    let server = Program::ready(&redis.url(), &[]).await;
+    let (sh, client) = (Shell::new(server.grpc), server.coordination().await);
+    client.retry(strict_claim("k", "a")).await.claimed();
+    client.call(abandon("k", "a", AbandonEffect::Unknown)).await;
+    let forget = "claims resolve k --forget --yes --reason r";
+    assert_ne!(sh.run(forget, &[]).await.code, 0);
+    assert_contains(&sh.exits(0, "claims get k").await.stdout, &["uncertain"]);
+
+    redis.run("DEL cl:m:losses").await;
+    sh.exits(0, forget).await;
+    client.call(claim("k", "b")).await.claimed();
+}
+
 #[tokio::test]
 async fn expires_with_max_retention() {
     let mut stores = Stores::start(Backend::Redis).await;
