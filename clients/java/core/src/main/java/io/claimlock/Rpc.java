@@ -23,6 +23,7 @@ import io.grpc.stub.ClientCalls;
 import io.grpc.stub.MetadataUtils;
 import java.time.Duration;
 import java.util.Objects;
+import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Function;
 
@@ -45,6 +46,7 @@ final class Rpc {
 
   final Channels channels;
   final long callTimeout;
+  final ScheduledExecutorService timer;
   private final BearerToken token;
   private final Limiter limiter;
 
@@ -58,6 +60,8 @@ final class Rpc {
     token = new BearerToken(settings);
     limiter = settings.loadShedding ? new Limiter() : null;
     channels = new Channels(settings);
+    // Last, so that invalid settings leave no thread behind.
+    timer = Session.timer("claimlock-expiry");
   }
 
   <Q extends Message, R> R call(MethodDescriptor<Q, R> method, Q request) {
@@ -97,6 +101,7 @@ final class Rpc {
   void close() {
     isClosed = true;
     channels.close();
+    timer.shutdownNow();
   }
 
   static void sleep(long nanos) {
@@ -295,13 +300,15 @@ final class Rpc {
               .withStreamTracerFactory(this);
       // Inside a gRPC handler, a client that disconnects must not cancel Complete or Release.
       Context detached = cancellation != null ? cancellation : Context.current().fork();
-      Context previous = detached.attach();
+      // Without a context deadline, gRPC wakes an I/O thread to set a timer and to cancel it.
+      var timed = detached.withDeadline(options.getDeadline(), timer);
+      Context previous = timed.attach();
       try {
         R response = ClientCalls.blockingUnaryCall(withMetadata(channel), method, options, request);
         mayHaveEffect = true;
         return response;
       } finally {
-        detached.detach(previous);
+        timed.detachAndCancel(previous, null);
       }
     }
 

@@ -3,6 +3,7 @@ package io.claimlock;
 import static io.claimlock.Durations.nanos;
 import static io.claimlock.Durations.now;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.common.util.concurrent.Uninterruptibles;
 import com.google.protobuf.Duration;
@@ -46,8 +47,8 @@ final class Session {
   final KeepAlive keepAlive;
   final Set<Lease> leases = ConcurrentHashMap.newKeySet();
 
-  /** Has its own thread, so that a stalled renewal cannot delay the report of a loss. */
-  final ScheduledExecutorService expiryTimer = timer("claimlock-expiry");
+  /** Not the renewal thread, so that a stalled renewal cannot delay the report of a loss. */
+  final ScheduledExecutorService expiryTimer;
 
   /** Runs the application's callbacks, also after {@link #close}. Its threads end when idle. */
   final Executor listeners = Executors.newCachedThreadPool(daemon("claimlock-listener"));
@@ -60,6 +61,7 @@ final class Session {
   Session(Settings settings) {
     tenant = settings.tenant;
     rpc = new Rpc(settings);
+    expiryTimer = rpc.timer;
     keepAlive = new KeepAlive(rpc);
   }
 
@@ -189,13 +191,15 @@ final class Session {
     background.shutdownNow();
     rpc.close();
     keepAlive.close();
-    expiryTimer.shutdownNow();
   }
 
   static ScheduledExecutorService timer(String name) {
     var timer =
         new ScheduledThreadPoolExecutor(1, daemon(name), new ThreadPoolExecutor.DiscardPolicy());
     timer.setRemoveOnCancelPolicy(true);
+    // Adding a task wakes the thread only if no other is due earlier. Most tasks are due in a
+    // second or more and soon cancelled, so this one saves a wake-up for each.
+    var unused = timer.scheduleWithFixedDelay(() -> {}, 1, 1, SECONDS);
     return timer;
   }
 

@@ -164,16 +164,21 @@ public final class IdempotencyFilter extends HttpFilter {
     }
     var cached = (RequestPath) request.getAttribute(ServletRequestPathUtils.PATH_ATTRIBUTE);
     var inServlet = ServletRequestPathUtils.parseAndCache(request).pathWithinApplication();
-    boolean isRouted = HAS_MVC && router(request).matches(request);
+    boolean isRouted = matchesPath(inServlet) || (HAS_MVC && router(request).matches(request));
     ServletRequestPathUtils.setParsedRequestPath(cached, request);
+    if (isRouted) {
+      return true;
+    }
     var inContext =
         RequestPath.parse(request.getRequestURI(), request.getContextPath())
             .pathWithinApplication();
     String normalized = request.getServletPath() + Objects.toString(request.getPathInfo(), "");
     var inContainer = PathContainer.parsePath(UriUtils.encodePath(normalized, "UTF-8"));
-    return isRouted
-        || options.paths.stream()
-            .anyMatch(p -> p.matches(inServlet) || p.matches(inContext) || p.matches(inContainer));
+    return matchesPath(inContext) || matchesPath(inContainer);
+  }
+
+  private boolean matchesPath(PathContainer path) {
+    return options.paths.stream().anyMatch(pattern -> pattern.matches(path));
   }
 
   /** Created on first use, because filters are initialized before Spring MVC's beans. */
