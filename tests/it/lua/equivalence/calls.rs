@@ -57,6 +57,9 @@ const CACHE_CALLS: Table = &[
     ("mirror_claim", 6, "|here,|here.1,NOW,#NOW|#5,#NOW|#7,#3,#1|#2|#2|#2|#0|#3|#4,a|b,#11,#12,#13,#1|#2,#14,#15,\
         #900000|#-16,#17,#18,|19,#700000000|#-20,#21,print,op,holder,#0|#1,checkpoint,#22,0|1,reason,origin,digest,\
         1|0|0|2,body|LARGE,#700000001|#50000,#201,#4,#NOW,#9|#8|#0"),
+    // A completion, usually after a takeover.
+    ("mirror_claim", 2, ",,0,#NOW,#NOW,#3,#2,b|a,#11,#12,#13,#1,#14,#15,#0,#17,#18,19,#700000000,#21,\
+        print,op,holder,#1,,#0,0,,origin,digest,1,body,#700000000,#201,#4,#NOW,#9"),
     ("peek_claim", 2, "c|a,1|2,|here,3|4,9,print|other"),
 ];
 /// What may follow the arguments of `mirror_claim`: a spent token, or options.
