@@ -2,6 +2,7 @@ package io.claimlock.spring.web;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.google.common.base.CharMatcher;
 import com.google.common.hash.Hashing;
 import jakarta.servlet.http.HttpServletRequest;
 import java.math.BigInteger;
@@ -20,6 +21,8 @@ import org.springframework.util.ClassUtils;
  */
 final class RequestIdentity {
   private static final int MAX_LENGTH = 255;
+  private static final CharMatcher PADDING = CharMatcher.anyOf(" \t");
+  private static final Pattern ESCAPE = Pattern.compile("\\\\(.)");
   private static final Pattern BARE_KEY = Pattern.compile("[!-~&&[^\",;\\\\]]+");
 
   // RFC 8941. The quantifiers are possessive, so that long input cannot overflow the stack.
@@ -52,11 +55,11 @@ final class RequestIdentity {
     if (values.isEmpty()) {
       return null;
     }
-    String value = values.get(0).replaceAll("^[ \t]+|[ \t]+$", "");
+    String value = PADDING.trimFrom(values.get(0));
     Matcher quoted = QUOTED_KEY.matcher(value);
     String key = "";
     if (quoted.matches()) {
-      key = quoted.group(1).replaceAll("\\\\(.)", "$1");
+      key = ESCAPE.matcher(quoted.group(1)).replaceAll("$1");
     } else if (BARE_KEY.matcher(value).matches()) {
       key = value;
     }
