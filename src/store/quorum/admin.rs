@@ -1,9 +1,9 @@
 //! Inspection, listing and forced release on a quorum.
 
 use super::Quorum;
-use super::leases::lease_call;
+use super::leases::{lease_call, release_call};
 use super::round::Call;
-use super::vote::{Grant, Vote, agreed, count, current};
+use super::vote::{Grant, Vote, agreed, count, current, loss_reason};
 use crate::domain::failure::Failure;
 use crate::domain::lease::LossReason;
 use crate::domain::lock::{
@@ -14,6 +14,7 @@ use crate::domain::page::{Page, Position};
 use crate::store::lock_views::{WAITERS_SHOWN, waiters};
 use crate::store::{keys, scripts, unavailable};
 use futures_util::future::{select_ok, try_join_all};
+use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 /// Marks the entry of `Position::found` that holds a [`Progress`].
@@ -175,10 +176,11 @@ impl Quorum {
         let mut grants = Vec::from_iter(votes.iter().filter_map(Vote::blocker).filter(is_meant));
         grants.sort_by_key(|grant| &grant.token);
         grants.dedup_by_key(|grant| &grant.token);
+        // Stale copies must not use up the deadline before the holder's turn.
+        grants.sort_by_key(|grant| Reverse(grant.fence));
         let mut released = ForceReleased::default();
         for grant in grants {
-            let outcome = self.release(&request.id, &grant.token, LossReason::Forced, deadline);
-            if let ReleaseOutcome::Released { .. } = outcome.await? {
+            if self.force(&request.id, grant, &votes, deadline).await? {
                 let blocker = self.blocker(&votes).filter(|b| b.token == grant.token);
                 let was_held = blocker.is_some_and(|b| !b.lease_left.is_zero());
                 released.released_holders += u32::from(was_held);
@@ -186,6 +188,46 @@ impl Quorum {
             }
         }
         Ok(released)
+    }
+
+    /// Ends a grant that `seen` reported, and returns whether that counts as a forced release.
+    ///
+    /// The holder may be releasing it too, and gets FORCED if any member was forced first. So a
+    /// release that came earlier is only passed on, and a race counts as forced.
+    async fn force(
+        &self,
+        id: &LockId,
+        grant: &Grant,
+        seen: &[Vote],
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        let (token, released) = (&grant.token, LossReason::Released);
+        // A member with a later grant reports this one's end only when asked for its token.
+        let mut read = self.round(lease_call(id, token, "read", 0), deadline);
+        read.collect_briefly(|votes| votes.len() >= seen.len())
+            .await?;
+        let is_held = count(&read.votes, Vote::holds) >= self.majority();
+        let mut copies = seen.iter().filter_map(|vote| vote.grant.as_ref());
+        let was_released = !is_held
+            && (loss_reason(&read.votes) == Some(released)
+                || copies.any(|copy| copy.token == *token && copy.end == Some(released)));
+        if was_released {
+            let reachable = read.votes.len();
+            let mut release = self.round(release_call(id, token, released), deadline);
+            release
+                .collect_briefly(|votes| votes.len() >= reachable)
+                .await?;
+            let mut blockers = release.votes.iter().filter_map(Vote::blocker);
+            // Only `hold_at_least` can be left to end.
+            if !blockers.any(|blocker| blocker.token == *token) {
+                return Ok(false);
+            }
+        }
+        let outcome = self.release(id, token, LossReason::Forced, deadline);
+        Ok(match outcome.await? {
+            ReleaseOutcome::Released { .. } => true,
+            ReleaseOutcome::Lost(reason) => is_held || (reason == released && !was_released),
+        })
     }
 
     /// The lock's state on every member that responds in time.

@@ -1,17 +1,19 @@
-//! Paused instances and delayed calls: the counterexamples of `tests/spin/search.sh`. Deadlines run
-//! on the instances' clocks, so these tests take real time.
+//! Paused instances and delayed calls, including the counterexamples of `tests/spin/search.sh`.
+//! Deadlines run on the instances' clocks, so these tests take real time.
 
 use super::link::Link;
 use crate::support::builders::*;
+use crate::support::calls::force_release;
 use crate::support::cases::cases;
 use crate::support::outcome::Request as _;
 use crate::support::program::Program;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, release, renew_lock};
-use crate::support::service::Coordination;
+use crate::support::service::{Admin, Coordination, channel};
 use crate::support::stores::skip_quarantine;
 use crate::support::{Backend, Outcome, Stores, eventually};
+use claimlock_client::internal::proto::LossReason;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
@@ -98,7 +100,7 @@ struct Scenario {
     links: Vec<Link>,
     a: Coordination,
     b: Coordination,
-    _instances: [Program; 2],
+    instances: [Program; 2],
     stores: Stores,
 }
 
@@ -113,7 +115,7 @@ impl Scenario {
             links,
             a: instances[0].coordination().await,
             b: instances[1].coordination().await,
-            _instances: instances,
+            instances,
             stores,
         }
     }
@@ -134,6 +136,13 @@ impl Scenario {
 
     async fn release_a(&self) -> tonic::Result<Outcome> {
         release("r", "a").send(self.b.clone()).await
+    }
+
+    /// Returns the number of holders that it released.
+    async fn force(&self) -> i32 {
+        let mut admin = Admin::new(channel(self.instances[0].grpc).await);
+        let response = admin.force_release_lock(force_release("r")).await;
+        response.unwrap().into_inner().released_holders
     }
 
     /// The member misses a's grant, and the copy that a renewal sends is delayed.
@@ -335,4 +344,42 @@ async fn slow_request_sees_grant_on_minority(is_cancelled: bool) {
     assert_eq!(slow.await.is_err(), is_cancelled);
     let raised_by = s.renew_a().await.unwrap().renewed().fencing_token - delivered.fencing_token;
     assert_eq!(raised_by.signum(), i64::from(!is_cancelled));
+}
+
+cases! { holder_and_operator_agree_on_who_released:
+    force_after_release(false),
+    force_during_release(true),
+}
+
+/// Member 2 misses the grant, and the holder's first release reaches only member 1.
+async fn holder_and_operator_agree_on_who_released(is_concurrent: bool) {
+    let s = Scenario::start().await;
+    for call in ["reserve a", "commit a", "release a"] {
+        s.links[2].lose(call);
+    }
+    s.grant_a().await;
+    let partial_release = async {
+        assert_eq!(s.release_a().await.unwrap_err().code(), Code::Unavailable);
+        s.links[2].resume("release a").await;
+    };
+    if is_concurrent {
+        s.links[0].lose("force a");
+        s.links[1].delay("force a");
+        let (released_holders, ()) = tokio::join!(s.force(), async {
+            s.links[1].wait_for("force a").await;
+            partial_release.await;
+            s.links[1].resume("force a").await;
+        });
+        let retried = s.release_a().await.unwrap();
+        assert_eq!(
+            (released_holders, retried),
+            (1, Outcome::Lost(LossReason::Forced))
+        );
+    } else {
+        partial_release.await;
+        assert_eq!(s.force().await, 0);
+        s.links[0].resume("release a").await;
+        s.release_a().await.unwrap().released();
+    }
+    s.acquire("b").await.unwrap().unwrap().acquired();
 }

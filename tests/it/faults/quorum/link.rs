@@ -17,12 +17,13 @@ const DELAY: &str = "return {err = 'LOADING delayed'}";
 const BEFORE_HASH: &[u8] = b"EVALSHA\r\n$40\r\n";
 
 /// The first entry that occurs in a call's arguments names it.
-const ACTIONS: [(&str, &[u8]); 5] = [
+const ACTIONS: [(&str, &[u8]); 6] = [
     ("reserve", b"\xa2no"),
     ("commit", b"holder "),
     ("renew", b"renew"),
     ("confirm", b"confirm"),
     ("release", b"RELEASED"),
+    ("force", b"FORCED"),
 ];
 
 /// Calls are named by action and token, as in "commit a". A copy or a repair is a commit too.
