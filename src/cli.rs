@@ -106,6 +106,9 @@ enum Subcommands {
 /// A parsed command line.
 pub struct Invocation(Parsed);
 
+// These traits are part of the released API, and a field of any subcommand can remove them.
+const _: fn(&Invocation) -> &(dyn Send + Sync) = |invocation| invocation;
+
 enum Parsed {
     Subcommand(Box<ParsedSubcommand>),
     /// The internal job supervisor that `once` and `lock` spawn.

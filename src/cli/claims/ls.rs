@@ -1,7 +1,7 @@
 //! `claimlock claims ls`.
 
-use std::cell::Cell;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use claimlock_client::internal::proto::{
@@ -70,7 +70,7 @@ pub(super) struct Ls {
     list: ListArgs,
 
     #[arg(skip)]
-    near_misses: Cell<usize>,
+    near_misses: AtomicUsize,
 }
 
 impl Ls {
@@ -117,7 +117,7 @@ impl Ls {
             self.page(&client, page_size, page_token).await
         };
         listing.print(page).await?;
-        note_near_misses(self.near_misses.get());
+        note_near_misses(self.near_misses.load(Ordering::Relaxed));
         warn_of_lost_claims(&client).await;
         Ok(ExitCode::SUCCESS)
     }
@@ -126,7 +126,7 @@ impl Ls {
         let mut claims = Vec::from_iter(claims.into_iter().map(Into::into));
         claims.retain(|claim| age_of(claim) >= self.min_age.unwrap_or_default());
         let near_misses = self.filter.apply(&mut claims);
-        self.near_misses.update(|count| count + near_misses);
+        self.near_misses.fetch_add(near_misses, Ordering::Relaxed);
         claims
     }
 
