@@ -26,7 +26,7 @@ func ExampleDo() {
 	for range 2 {
 		receipt, replayed, err := claimlock.Do(context.Background(), client, request,
 			func(ctx context.Context, claim *claimlock.Claim) (string, error) {
-				fmt.Println("charging") // Send the ID from claim.Reference("payment") to the payment provider.
+				fmt.Println("charging") // Send the ID from claim.Reference("charge") to the payment provider.
 				return "receipt-1", nil
 			})
 		fmt.Println(receipt, replayed, err)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -153,7 +154,7 @@ def sessions() -> dict[str, Any]:
 def docs(claimlock_client: Claimlock, sessions: Any) -> Iterator[dict[str, Any]]:
     runs.clear()
     User.objects.update(is_staff=True, is_superuser=True)
-    code = documented("Django and Django REST framework")
+    code = documented("Django and Django REST framework", "take_over")
     with override_settings(MIDDLEWARE=code["MIDDLEWARE"], CLAIMLOCK={**code["CLAIMLOCK"], "client": claimlock_client}):
         yield code
 
@@ -179,6 +180,16 @@ def test_documented_rest_framework_view(docs: Any, post: Any) -> None:
 
 def test_documented_plain_view(docs: Any, post: Any) -> None:
     assert_users_are_isolated(partial(post, docs["create_order"]), 302)
+
+
+def test_documented_policy_charges_once(claimlock_client, post):
+    code = documented("Django and Django REST framework")
+    code["place_order"] = place_order = Mock(side_effect=RuntimeError("failed after charging"))
+    with override_settings(CLAIMLOCK={**code["CLAIMLOCK"], "client": claimlock_client}):
+        with pytest.raises(RuntimeError):
+            post(code["create_order"], "ann")
+        assert post(code["create_order"], "ann").status_code == 409
+    assert place_order.call_count == 1
 
 
 @pytest.mark.parametrize(("view", "views", "refusal"), VIEWS.values(), ids=VIEWS)

@@ -18,7 +18,7 @@ from starlette.testclient import TestClient
 from claimlock import Claimlock, functions
 
 
-def documented(section: str) -> dict[str, Any]:
+def documented(section: str, policy: str = "mark_uncertain") -> dict[str, Any]:
     """Executes a section's Python blocks and returns their globals."""
     page = (Path(__file__).parents[1] / "docs" / "web.md").read_text()
     text = page.split(f"\n## {section}\n")[1].split("\n## ")[0]
@@ -28,7 +28,7 @@ def documented(section: str) -> dict[str, Any]:
         "find_user": {"ann": SimpleNamespace(id=1), "bob": SimpleNamespace(id=2)}.get,
         "place_order": lambda user, payment_key: {"order": next(orders), "user": user},
     }
-    code = "".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL))
+    code = "".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL)).replace("mark_uncertain", policy)
     exec(compile(code, section, "exec", dont_inherit=True), namespace)
     return namespace
 
@@ -72,16 +72,15 @@ def test_users_are_isolated(
 
 
 @frameworks
-def test_retry_reuses_payment_key(
-    section: str, connect: Any, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(("policy", "status", "calls"), [("mark_uncertain", 409, 1), ("take_over", 201, 2)])
+def test_retry_after_charge(section, connect, policy, status, calls, claimlock_client, name, monkeypatch):
     monkeypatch.setattr(functions, "_default", claimlock_client._core)
-    code = documented(section)
+    code = documented(section, policy)
     code["place_order"] = place_order = Mock(side_effect=[RuntimeError("failed after charging"), {"order": 1}])
     client, headers = connect(code["app"]), {"Idempotency-Key": name, "Authorization": "Bearer ann"}
     with suppress(RuntimeError):
         client.post("/orders", json={}, headers=headers)
-    assert client.post("/orders", json={}, headers=headers).status_code == 201
-    first, retry = (call.kwargs["payment_key"] for call in place_order.call_args_list)
-    assert re.fullmatch("[0-9a-f]{32}", first)
-    assert retry == first
+    assert client.post("/orders", json={}, headers=headers).status_code == status
+    keys = [call.kwargs["payment_key"] for call in place_order.call_args_list]
+    assert re.fullmatch("[0-9a-f]{32}", keys[0])
+    assert keys == [keys[0]] * calls

@@ -29,11 +29,13 @@ const examples = {
 };
 
 for (const [name, load] of Object.entries(examples)) {
-  test(`${name} example isolates users`, async (t) => {
+  test(`${name} example isolates users and charges once`, async (t) => {
     process.env.CLAIMLOCK_ENDPOINT = here.service.endpoint;
     t.after(() => claimlock().close());
     const post = await listen(t, await load());
-    const key = randomUUID();
+    const { provider } = await example("services");
+    Object.assign(provider, { charges: 0, failsAfterCharge: false });
+    let key = randomUUID();
     const order = (credentials: object) =>
       post({
         key,
@@ -54,6 +56,13 @@ for (const [name, load] of Object.entries(examples)) {
       assert.deepEqual([retry.status, retry.isReplay, retry.text], [201, true, first.text]);
     }
     assert.equal((await order({})).status, 401);
+    assert.equal(provider.charges, 2);
+
+    key = randomUUID();
+    provider.failsAfterCharge = true;
+    const failure = await order({ Authorization: "Bearer anna" });
+    const retry = await order({ Authorization: "Bearer anna" });
+    assert.deepEqual([failure.status, retry.status, provider.charges], [500, 409, 3]);
   });
 }
 

@@ -8,7 +8,12 @@ const SERVICES = `
   export interface User { id: number }
   const users = new Map([["Bearer anna", { id: 0 }], ["Bearer bert", { id: 42 }]]);
   export const findUser = async (authorization?: string | null) => users.get(authorization ?? "");
-  export const charge = async (user: User, order: unknown, key?: string) => ({ user, order, key, run: Math.random() });`;
+  export const provider = { charges: 0, failsAfterCharge: false };
+  export async function charge(user: User, order: unknown, key?: string) {
+    provider.charges++;
+    if (provider.failsAfterCharge) throw new Error("failed after charging");
+    return { user, order, key, run: provider.charges };
+  }`;
 
 /** Writes each example in docs/web.md to a temporary project, in a file named after its section. */
 export async function extractExamples(extension: string, compile = (source: string) => source): Promise<string> {
