@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Claim;
 use crate::domain::name::claim_identity;
 
-/// The labels of [`derive`]'s results.
+/// The labels of [`derive()`]'s results.
 pub(in crate::cli) const LABELS: [&str; 3] = [
     "reference",
     "downstream key, tenant unset",
