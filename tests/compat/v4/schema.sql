@@ -1,0 +1,305 @@
+-- Claimlock's application schema, version 1, for once, call_once and fence. Requires PostgreSQL 13 or newer.
+-- It is one statement, is safe to apply again, and never replaces a newer version.
+DO $schema$
+BEGIN
+PERFORM pg_advisory_xact_lock(hashtext('claimlock_schema'));
+IF to_regproc('claimlock_schema_version') IS NOT NULL THEN
+  IF claimlock_schema_version() > 1 THEN
+    RETURN;
+  END IF;
+END IF;
+
+CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 1';
+
+CREATE OR REPLACE FUNCTION claimlock_raise(code text, message text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  RAISE USING ERRCODE = code, MESSAGE = message;
+END $$;
+
+-- Runs at commit, so that a step's writes cannot commit without its result.
+CREATE OR REPLACE FUNCTION claimlock_require_result() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM FROM claimlock_effects WHERE claim = new.claim AND id = new.id AND result IS NOT NULL;
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('CL011', 'step "' || new.name || '" cannot commit without its result: pass once an open transaction, '
+      'not a pool or an autocommit connection, and commit only after once has succeeded');
+  END IF;
+  RETURN NULL;
+END $$;
+
+IF to_regclass('claimlock_effects') IS NULL THEN
+  -- One row for each step: a named use of once or call_once under a claim.
+  CREATE TABLE claimlock_effects (
+    claim text COLLATE "C" NOT NULL, -- the claim's identity
+    id text COLLATE "C" NOT NULL,    -- the step's reference
+    scope text NOT NULL,
+    key text NOT NULL,
+    name text NOT NULL,
+    request text NOT NULL,           -- the digest of the request
+    issuer text,                     -- the user's identity provider, if known
+    result text,                     -- JSON
+    types text,                      -- a client's record of the types that JSON would lose
+    tries int NOT NULL,              -- 0 for once; otherwise the number of the call's latest try
+    unsent boolean NOT NULL DEFAULT false, -- that try had no effect
+    started_by text,                 -- the attempt that started that try
+    used_by text NOT NULL,           -- the latest attempt to use the step
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    at timestamptz NOT NULL DEFAULT clock_timestamp(), -- when a pending try started; otherwise the latest write or replay
+    PRIMARY KEY (claim, id)
+  );
+  -- No index depends on the result, so that storing it is a heap-only update.
+  CREATE INDEX claimlock_effects_at ON claimlock_effects (at);
+  CREATE INDEX claimlock_effects_calls ON claimlock_effects (id) WHERE tries > 0;
+  CREATE CONSTRAINT TRIGGER claimlock_require_result AFTER INSERT ON claimlock_effects DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW WHEN (new.tries = 0 AND new.result IS NULL) EXECUTE FUNCTION claimlock_require_result();
+END IF;
+
+IF to_regclass('claimlock_fences') IS NULL THEN
+  CREATE TABLE claimlock_fences (tenant text, resource text, token bigint NOT NULL, PRIMARY KEY (tenant, resource));
+END IF;
+
+-- Calls that may have been sent and have no result, including those still running.
+CREATE OR REPLACE VIEW claimlock_pending AS
+  SELECT id, scope, key, name, tries, at, clock_timestamp() - at AS age
+  FROM claimlock_effects WHERE tries > 0 AND result IS NULL AND NOT unsent;
+
+-- Parses a client's arguments. Ends the transaction if the client stalls in it, unless the application has set its own limit.
+CREATE OR REPLACE FUNCTION claimlock_enter(arguments text) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  a jsonb := arguments;
+  timeout text := current_setting('idle_in_transaction_session_timeout');
+BEGIN
+  IF (a->'version')::int > claimlock_schema_version() THEN
+    PERFORM claimlock_raise('CL013', 'this client needs version ' || (a->>'version') || ' of the Claimlock schema: '
+      'apply the output of a newer `claimlock schema`');
+  END IF;
+  IF timeout = '0' OR a->>'idle_timeout_ms' IS NOT NULL THEN
+    timeout := coalesce(a->>'idle_timeout_ms', greatest(2 * (a->'lease_ms')::int, 60000)::text);
+    timeout := set_config('idle_in_transaction_session_timeout', timeout, true);
+  END IF;
+  RETURN a;
+END $$;
+
+CREATE OR REPLACE FUNCTION claimlock_differs(request text, issuer text, s jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE
+AS $$ SELECT request <> s->>'request' OR issuer <> s->>'issuer' $$;
+
+-- Inserts a step's row, unless it exists or any step of the claim belongs to a different request.
+CREATE OR REPLACE FUNCTION claimlock_insert(s jsonb, first_try int) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, tries, started_by, used_by)
+  SELECT s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer', first_try,
+    s->>'attempt', s->>'attempt'
+  WHERE NOT EXISTS (SELECT FROM claimlock_effects WHERE claim = s->>'claim' AND claimlock_differs(request, issuer, s))
+  ON CONFLICT DO NOTHING;
+  RETURN FOUND;
+END $$;
+
+-- Locks, checks and returns the row that prevented an insert.
+CREATE OR REPLACE FUNCTION claimlock_existing(s jsonb, is_call boolean, is_rerun boolean) RETURNS record LANGUAGE plpgsql AS $$
+DECLARE
+  e record;
+BEGIN
+  SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id' FOR UPDATE;
+  IF EXISTS (SELECT FROM claimlock_effects WHERE claim = s->>'claim' AND claimlock_differs(request, issuer, s)) THEN
+    PERFORM claimlock_raise('CL010', 'the key was used for a different request');
+  ELSIF e.id IS NULL THEN
+    PERFORM claimlock_raise('40001', 'step "' || (s->>'name') || '" was deleted concurrently; retry');
+  ELSIF (e.tries > 0) <> is_call THEN
+    PERFORM claimlock_raise('CL011', 'the name "' || e.name || '" is used with both once and call_once');
+  ELSIF e.used_by = s->>'attempt' AND NOT e.unsent AND NOT is_rerun THEN
+    PERFORM claimlock_raise('CL011', 'this attempt has already used the name "' || e.name || '"; give each step its own name');
+  ELSIF e.result IS NULL AND NOT is_call THEN
+    PERFORM claimlock_raise('CL011', 'step "' || e.name || '" was committed without a result while its trigger was disabled');
+  END IF;
+  UPDATE claimlock_effects SET used_by = s->>'attempt', at = CASE WHEN result IS NULL THEN at ELSE clock_timestamp() END
+  WHERE claim = e.claim AND id = e.id;
+  RETURN e;
+END $$;
+
+CREATE OR REPLACE FUNCTION claimlock_replay(s jsonb, e record) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN json_build_object('action', 'replay', 'result', e.result, 'types', e.types, 'warning',
+    CASE WHEN e.created_at < clock_timestamp() - (s->>'retention_ms')::float8 * interval '1 ms' THEN
+      'replaying step ' || e.id || ', which is older than the claim''s retention; a key must never be reused'
+    END);
+END $$;
+
+CREATE OR REPLACE FUNCTION claimlock_checked(result text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  IF octet_length(result) > 65536 THEN
+    PERFORM claimlock_raise('CL011', 'the result has ' || octet_length(result) || ' bytes, and the limit is 65536; return an ID');
+  END IF;
+  RETURN result::json;
+END $$;
+
+-- once, before the callback.
+CREATE OR REPLACE FUNCTION claimlock_begin(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+DECLARE
+  s jsonb := claimlock_enter(step);
+  e record;
+BEGIN
+  IF claimlock_insert(s, 0) THEN
+    RETURN '{"action": "run"}';
+  END IF;
+  e := claimlock_existing(s, false, false);
+  RETURN claimlock_replay(s, e);
+END $$;
+
+-- once, during the callback: whether the connection is still in the transaction in which the step began.
+-- It raises no error, because the connection may now be in another request's transaction.
+CREATE OR REPLACE FUNCTION claimlock_is_open(step text) RETURNS text LANGUAGE sql AS $$
+  SELECT json_build_object('is_open', count(*) > 0)::text FROM claimlock_effects
+  WHERE claim = step::json->>'claim' AND id = step::json->>'id' AND started_by = step::json->>'attempt' AND result IS NULL
+$$;
+
+-- once, after the callback.
+CREATE OR REPLACE FUNCTION claimlock_finish(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  s jsonb := step;
+BEGIN
+  value := claimlock_checked(value);
+  UPDATE claimlock_effects SET result = value, types = nullif(value_types, '')
+  WHERE claim = s->>'claim' AND id = s->>'id' AND tries = 0 AND result IS NULL;
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('CL011', 'step "' || (s->>'name') || '" did not begin in this transaction: '
+      'its callback must not commit or roll back');
+  END IF;
+  RETURN '{}';
+END $$;
+
+-- call_once, first statement. not_found is '0', or the try that the provider did not know.
+CREATE OR REPLACE FUNCTION claimlock_intend(step text, not_found text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+DECLARE
+  s jsonb := claimlock_enter(step);
+  rerun_after_ms float8 := s->>'rerun_after_ms';
+  may_rerun boolean;
+  e record;
+BEGIN
+  IF rerun_after_ms < (s->'lease_ms')::float8 THEN
+    PERFORM claimlock_raise('CL011', 'rerun_after must be at least the lease, which is ' || (s->>'lease_ms') || ' ms');
+  END IF;
+  -- The call could repeat if a database crash lost its intent.
+  IF current_setting('synchronous_commit') = 'off' THEN
+    SET LOCAL synchronous_commit = on;
+  END IF;
+  IF claimlock_insert(s, 1) THEN
+    RETURN '{"action": "run", "tries": 1}';
+  END IF;
+  e := claimlock_existing(s, true, not_found <> '0');
+  IF e.result IS NOT NULL THEN
+    RETURN claimlock_replay(s, e);
+  END IF;
+  may_rerun := (e.at < clock_timestamp() - rerun_after_ms * interval '1 ms') IS TRUE;
+  IF e.unsent OR (may_rerun AND e.tries = not_found::int) THEN
+    UPDATE claimlock_effects SET tries = tries + 1, unsent = false, started_by = s->>'attempt', at = clock_timestamp()
+    WHERE claim = e.claim AND id = e.id;
+    RETURN json_build_object('action', 'run', 'tries', e.tries + 1);
+  END IF;
+  RETURN json_build_object('action', 'recover', 'tries', e.tries, 'may_rerun', may_rerun);
+END $$;
+
+-- call_once, before the call: checks that the intent is committed, and that no other try or result has replaced it.
+CREATE OR REPLACE FUNCTION claimlock_confirm(step text, try text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  s jsonb := step;
+  e record;
+BEGIN
+  SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id' AND tries >= try::int;
+  IF NOT FOUND OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    PERFORM claimlock_raise('CL011', 'call_once cannot run in a transaction, because a rollback would erase its record: '
+      'pass an autocommit connection or pool for the primary');
+  ELSIF e.tries <> try::int OR e.started_by <> s->>'attempt' OR e.unsent OR e.result IS NOT NULL THEN
+    PERFORM claimlock_raise('55P03', 'another attempt has taken over step "' || e.name || '"');
+  END IF;
+  RETURN '{}';
+END $$;
+
+-- call_once, if the try had no effect.
+CREATE OR REPLACE FUNCTION claimlock_unsent(step text, try text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  s jsonb := step;
+BEGIN
+  UPDATE claimlock_effects SET unsent = true
+  WHERE claim = s->>'claim' AND id = s->>'id' AND tries = try::int AND started_by = s->>'attempt' AND result IS NULL;
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('55P03', 'another attempt has taken over step "' || (s->>'name') || '"');
+  END IF;
+  RETURN '{}';
+END $$;
+
+-- call_once, after the call or its recovery (try '0'). Returns the first result that was recorded.
+CREATE OR REPLACE FUNCTION claimlock_record(step text, try text, value text, value_types text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  s jsonb := step;
+  e record;
+BEGIN
+  -- The database may have lost the intent.
+  PERFORM claimlock_insert(s, greatest(try::int, 1));
+  e := claimlock_existing(s, true, true);
+  IF e.result IS NULL THEN
+    UPDATE claimlock_effects
+    SET result = claimlock_checked(value), types = nullif(value_types, ''), unsent = false, at = clock_timestamp()
+    WHERE claim = e.claim AND id = e.id RETURNING * INTO e;
+  END IF;
+  RETURN json_build_object('result', e.result, 'types', e.types, 'error', CASE WHEN try::int BETWEEN 1 AND e.tries - 1 THEN
+    'try ' || try || ' of call ' || e.id || ' ended after try ' || e.tries || ' had started, so the call may have happened twice'
+  END, 'warning', CASE WHEN try <> '0' AND e.result <> value THEN
+    'call ' || e.id || ' returned a result that differs from the one already recorded, which is kept; check it with the provider'
+  END);
+END $$;
+
+-- fence. The error also aborts the transaction of a caller that catches it.
+CREATE OR REPLACE FUNCTION claimlock_fence(holder text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+DECLARE
+  h jsonb := claimlock_enter(holder);
+BEGIN
+  INSERT INTO claimlock_fences AS f SELECT h->>'tenant', h->>'resource', (h->>'token')::bigint WHERE (h->'is_held')::boolean
+  ON CONFLICT (tenant, resource) DO UPDATE SET token = excluded.token WHERE f.token <= excluded.token;
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('CL012', 'fencing token ' || (h->>'token') || ' no longer holds "' || (h->>'resource') || '"');
+  END IF;
+  RETURN '{}';
+END $$;
+
+-- For operators: stores the JSON result of a pending call. NULL declares that the try had no effect, which allows another.
+CREATE OR REPLACE FUNCTION claimlock_resolve(id text, tries int, result text) RETURNS void LANGUAGE plpgsql AS $$
+#variable_conflict use_variable
+BEGIN
+  IF json_typeof(result::json) = 'null' THEN
+    PERFORM claimlock_raise('22023', 'pass NULL without quotes to allow another try, or a result other than null');
+  END IF;
+  UPDATE claimlock_effects AS e SET result = claimlock_checked(result), unsent = result IS NULL, at = clock_timestamp()
+  WHERE e.id = id AND e.tries = tries AND e.tries > 0 AND e.result IS NULL;
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('CL011', concat('try ', tries, ' of call ', id, ' is not pending; read claimlock_pending again'));
+  END IF;
+END $$;
+
+-- For operators: deletes the steps of claims that have no pending call and were not used within age.
+-- Returns the number of deleted rows. Call it again, in a new transaction, until that is 0.
+CREATE OR REPLACE FUNCTION claimlock_sweep(age interval DEFAULT '35 days', batch int DEFAULT 10000) RETURNS bigint
+LANGUAGE plpgsql AS $$
+DECLARE
+  cutoff timestamptz := clock_timestamp() - age;
+  deleted bigint;
+BEGIN
+  -- An interval without a unit, such as '35', is in seconds.
+  IF (age >= interval '1 day' AND batch > 0) IS NOT TRUE THEN
+    PERFORM claimlock_raise('22023', 'age must be at least 1 day, and batch must be positive');
+  END IF;
+  WITH locked AS (
+    SELECT claim FROM claimlock_effects WHERE at < cutoff AND claim IN (
+      SELECT claim FROM claimlock_effects AS e WHERE at < cutoff AND NOT EXISTS (
+        SELECT FROM claimlock_effects WHERE claim = e.claim AND (at >= cutoff OR (result IS NULL AND NOT unsent))
+      ) ORDER BY at LIMIT batch
+    ) FOR UPDATE SKIP LOCKED
+  )
+  -- A row that could not be locked is in use, so its whole claim stays.
+  DELETE FROM claimlock_effects WHERE claim IN (
+    SELECT claim FROM locked GROUP BY claim HAVING count(*) = (SELECT count(*) FROM claimlock_effects WHERE claim = locked.claim)
+  );
+  GET DIAGNOSTICS deleted = ROW_COUNT;
+  RETURN deleted;
+END $$;
+END
+$schema$;
