@@ -1,15 +1,17 @@
--- Claimlock's application schema, version 1, for once, call_once and fence. Requires PostgreSQL 13 or newer.
--- It is one statement, is safe to apply again, and never replaces a newer version.
+-- Claimlock's application schema, version 2, for once, call_once and fence. Requires PostgreSQL 13 or newer.
+-- It is one statement, is safe to apply again, upgrades an older version in use, and never replaces a newer one.
 DO $schema$
+DECLARE
+  is_new boolean;
 BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('claimlock_schema'));
 IF to_regproc('claimlock_schema_version') IS NOT NULL THEN
-  IF claimlock_schema_version() > 1 THEN
+  IF claimlock_schema_version() > 2 THEN
     RETURN;
   END IF;
 END IF;
 
-CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 1';
+CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 2';
 
 CREATE OR REPLACE FUNCTION claimlock_raise(code text, message text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -17,7 +19,7 @@ BEGIN
 END $$;
 
 -- Runs at commit, so that a step's writes cannot commit without its result.
-CREATE OR REPLACE FUNCTION claimlock_require_result() RETURNS trigger LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION claimlock_require_result() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
   PERFORM FROM claimlock_effects WHERE claim = new.claim AND id = new.id AND result IS NOT NULL;
   IF NOT FOUND THEN
@@ -27,8 +29,9 @@ BEGIN
   RETURN NULL;
 END $$;
 
-IF to_regclass('claimlock_effects') IS NULL THEN
-  -- One row for each step: a named use of once or call_once under a claim.
+is_new := to_regclass('claimlock_effects') IS NULL;
+IF is_new THEN
+  -- One row for each step: a named use of once or call_once under a claim. Version 2 adds columns below.
   CREATE TABLE claimlock_effects (
     claim text COLLATE "C" NOT NULL, -- the claim's identity
     id text COLLATE "C" NOT NULL,    -- the step's reference
@@ -41,7 +44,7 @@ IF to_regclass('claimlock_effects') IS NULL THEN
     types text,                      -- a client's record of the types that JSON would lose
     tries int NOT NULL,              -- 0 for once; otherwise the number of the call's latest try
     unsent boolean NOT NULL DEFAULT false, -- that try had no effect
-    started_by text,                 -- the attempt that started that try
+    started_by text,                 -- the invocation of call_once, or else the attempt, that started that try
     used_by text NOT NULL,           -- the latest attempt to use the step
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     at timestamptz NOT NULL DEFAULT clock_timestamp(), -- when a pending try started; otherwise the latest write or replay
@@ -58,10 +61,12 @@ IF to_regclass('claimlock_fences') IS NULL THEN
   CREATE TABLE claimlock_fences (tenant text, resource text, token bigint NOT NULL, PRIMARY KEY (tenant, resource));
 END IF;
 
--- Calls that may have been sent and have no result, including those still running.
-CREATE OR REPLACE VIEW claimlock_pending AS
-  SELECT id, scope, key, name, tries, at, clock_timestamp() - at AS age
-  FROM claimlock_effects WHERE tries > 0 AND result IS NULL AND NOT unsent;
+-- An index on "result IS NULL" would cost once its heap-only update, so pending calls are indexed by a column of their own.
+CREATE OR REPLACE FUNCTION claimlock_index_pending() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  new.index_as := CASE WHEN new.tries > 0 AND new.result IS NULL AND NOT new.unsent THEN 'pending' END;
+  RETURN new;
+END $$;
 
 -- Parses a client's arguments. Ends the transaction if the client stalls in it, unless the application has set its own limit.
 CREATE OR REPLACE FUNCTION claimlock_enter(arguments text) RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -88,7 +93,7 @@ CREATE OR REPLACE FUNCTION claimlock_insert(s jsonb, first_try int) RETURNS bool
 BEGIN
   INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, tries, started_by, used_by)
   SELECT s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer', first_try,
-    s->>'attempt', s->>'attempt'
+    coalesce(s->>'invocation', s->>'attempt'), s->>'attempt'
   WHERE NOT EXISTS (SELECT FROM claimlock_effects WHERE claim = s->>'claim' AND claimlock_differs(request, issuer, s))
   ON CONFLICT DO NOTHING;
   RETURN FOUND;
@@ -106,8 +111,12 @@ BEGIN
     PERFORM claimlock_raise('40001', 'step "' || (s->>'name') || '" was deleted concurrently; retry');
   ELSIF (e.tries > 0) <> is_call THEN
     PERFORM claimlock_raise('CL011', 'the name "' || e.name || '" is used with both once and call_once');
-  ELSIF e.used_by = s->>'attempt' AND NOT e.unsent AND NOT is_rerun THEN
-    PERFORM claimlock_raise('CL011', 'this attempt has already used the name "' || e.name || '"; give each step its own name');
+  ELSIF e.used_by = s->>'attempt' AND NOT e.unsent AND NOT is_rerun AND (e.started_by = s->>'invocation') IS NOT TRUE THEN
+    PERFORM claimlock_raise('CL011', 'this attempt has already used the name "' || e.name || '". '
+      'If a loop or a retry wrapper has repeated the same step, retry only the transaction that failed, '
+      'or let the request fail and retry it with the same key. '
+      'Never put a try number in a name, because the step would then happen twice. '
+      'If these are different steps, such as one for each item, add the item''s ID to the name');
   ELSIF e.result IS NULL AND NOT is_call THEN
     PERFORM claimlock_raise('CL011', 'step "' || e.name || '" was committed without a result while its trigger was disabled');
   END IF;
@@ -133,7 +142,9 @@ BEGIN
 END $$;
 
 -- once, before the callback.
-CREATE OR REPLACE FUNCTION claimlock_begin(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+-- Its functions avoid sequential scans of a small table, which under SERIALIZABLE conflict with every other step.
+CREATE OR REPLACE FUNCTION claimlock_begin(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   e record;
@@ -147,13 +158,14 @@ END $$;
 
 -- once, during the callback: whether the connection is still in the transaction in which the step began.
 -- It raises no error, because the connection may now be in another request's transaction.
-CREATE OR REPLACE FUNCTION claimlock_is_open(step text) RETURNS text LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION claimlock_is_open(step text) RETURNS text LANGUAGE sql SET enable_seqscan = off AS $$
   SELECT json_build_object('is_open', count(*) > 0)::text FROM claimlock_effects
   WHERE claim = step::json->>'claim' AND id = step::json->>'id' AND started_by = step::json->>'attempt' AND result IS NULL
 $$;
 
 -- once, after the callback.
-CREATE OR REPLACE FUNCTION claimlock_finish(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION claimlock_finish(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql
+SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := step;
 BEGIN
@@ -188,10 +200,16 @@ BEGIN
   e := claimlock_existing(s, true, not_found <> '0');
   IF e.result IS NOT NULL THEN
     RETURN claimlock_replay(s, e);
+  ELSIF s->>'invocation' = ANY (e.withdrawn) OR (e.unsent AND e.started_by = s->>'invocation') THEN
+    PERFORM claimlock_raise('55P03', 'this invocation of step "' || e.name || '" has already ended');
+  ELSIF e.started_by = s->>'invocation' THEN
+    -- The driver has sent this statement again, because it lost the first reply.
+    RETURN json_build_object('action', 'run', 'tries', e.tries);
   END IF;
   may_rerun := (e.at < clock_timestamp() - rerun_after_ms * interval '1 ms') IS TRUE;
   IF e.unsent OR (may_rerun AND e.tries = not_found::int) THEN
-    UPDATE claimlock_effects SET tries = tries + 1, unsent = false, started_by = s->>'attempt', at = clock_timestamp()
+    UPDATE claimlock_effects
+    SET tries = tries + 1, unsent = false, started_by = coalesce(s->>'invocation', s->>'attempt'), at = clock_timestamp()
     WHERE claim = e.claim AND id = e.id;
     RETURN json_build_object('action', 'run', 'tries', e.tries + 1);
   END IF;
@@ -199,6 +217,7 @@ BEGIN
 END $$;
 
 -- call_once, before the call: checks that the intent is committed, and that no other try or result has replaced it.
+-- Here and in claimlock_unsent, the attempt also matches, because version 1 may have written the intent.
 CREATE OR REPLACE FUNCTION claimlock_confirm(step text, try text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   s jsonb := step;
@@ -208,7 +227,8 @@ BEGIN
   IF NOT FOUND OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
     PERFORM claimlock_raise('CL011', 'call_once cannot run in a transaction, because a rollback would erase its record: '
       'pass an autocommit connection or pool for the primary');
-  ELSIF e.tries <> try::int OR e.started_by <> s->>'attempt' OR e.unsent OR e.result IS NOT NULL THEN
+  ELSIF e.tries <> try::int OR e.started_by NOT IN (s->>'attempt', coalesce(s->>'invocation', s->>'attempt'))
+    OR e.unsent OR e.result IS NOT NULL THEN
     PERFORM claimlock_raise('55P03', 'another attempt has taken over step "' || e.name || '"');
   END IF;
   RETURN '{}';
@@ -220,10 +240,28 @@ DECLARE
   s jsonb := step;
 BEGIN
   UPDATE claimlock_effects SET unsent = true
-  WHERE claim = s->>'claim' AND id = s->>'id' AND tries = try::int AND started_by = s->>'attempt' AND result IS NULL;
+  WHERE claim = s->>'claim' AND id = s->>'id' AND tries = try::int AND started_by IN (s->>'attempt', s->>'invocation')
+    AND result IS NULL;
   IF NOT FOUND THEN
     PERFORM claimlock_raise('55P03', 'another attempt has taken over step "' || (s->>'name') || '"');
   END IF;
+  RETURN '{}';
+END $$;
+
+-- call_once, at any time after an invocation has ended without an effect. It changes no other invocation's try.
+CREATE OR REPLACE FUNCTION claimlock_withdraw(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+DECLARE
+  s jsonb := claimlock_enter(step);
+  invocation text := s->>'invocation';
+BEGIN
+  IF invocation IS NULL THEN
+    PERFORM claimlock_raise('CL011', 'claimlock_withdraw needs the step''s invocation');
+  END IF;
+  -- The intent may be uncommitted, which the insert waits for, or still on its way, which the row then refuses.
+  PERFORM claimlock_insert(s, 1);
+  UPDATE claimlock_effects
+  SET unsent = unsent OR (started_by = invocation) IS TRUE, withdrawn = invocation || (array_remove(withdrawn, invocation))[:99]
+  WHERE claim = s->>'claim' AND id = s->>'id' AND tries > 0 AND result IS NULL;
   RETURN '{}';
 END $$;
 
@@ -275,10 +313,22 @@ BEGIN
   END IF;
 END $$;
 
+-- For operators: the statement that a client logs if it could not send claimlock_withdraw. Returns whether that invocation's
+-- try was pending. Otherwise it changes nothing, so it is safe to run at any time.
+CREATE OR REPLACE FUNCTION claimlock_resolve_unsent(id text, invocation text) RETURNS boolean LANGUAGE plpgsql AS $$
+#variable_conflict use_variable
+BEGIN
+  UPDATE claimlock_effects AS e SET unsent = true, at = clock_timestamp()
+  WHERE e.id = id AND e.started_by = invocation AND e.tries > 0 AND e.result IS NULL AND NOT e.unsent;
+  RETURN FOUND;
+END $$;
+
 -- For operators: deletes the steps of claims that have no pending call and were not used within age.
 -- Returns the number of deleted rows. Call it again, in a new transaction, until that is 0.
+-- The settings keep the planner from reading the whole table for each batch.
 CREATE OR REPLACE FUNCTION claimlock_sweep(age interval DEFAULT '35 days', batch int DEFAULT 10000) RETURNS bigint
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SET enable_hashjoin = off SET enable_mergejoin = off SET enable_seqscan = off SET enable_bitmapscan = off
+SET jit = off AS $$
 DECLARE
   cutoff timestamptz := clock_timestamp() - age;
   deleted bigint;
@@ -301,5 +351,110 @@ BEGIN
   GET DIAGNOSTICS deleted = ROW_COUNT;
   RETURN deleted;
 END $$;
+
+-- Adds the columns of version 2. This comes last, because steps wait from the second lock until the commit.
+IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'claimlock_effects'::regclass AND attname = 'index_as') THEN
+DECLARE
+  own_lock_timeout text := current_setting('lock_timeout');
+  failures int := 0;
+  scan_start timestamptz;
+  scan_time interval;
+  claims text[];
+  command text;
+BEGIN
+  -- The first lock only waits for earlier writers. The scan then blocks nobody, and "at" identifies the writes that it misses.
+  LOOP
+    BEGIN
+      -- Steps queue behind this request, so it is short. Autovacuum yields only to one that has waited for a second.
+      PERFORM set_config('lock_timeout', CASE WHEN mod(failures, 20) = 19 THEN '1200ms' ELSE '300ms' END, true);
+      IF to_regclass('claimlock_pending') IS NOT NULL THEN
+        LOCK TABLE claimlock_pending IN ACCESS EXCLUSIVE MODE;
+      END IF;
+      LOCK TABLE claimlock_effects IN ACCESS EXCLUSIVE MODE;
+      EXIT WHEN claims IS NOT NULL;
+      scan_start := clock_timestamp();
+      PERFORM claimlock_raise('CL000', 'releases the lock');
+    EXCEPTION
+      WHEN SQLSTATE 'CL000' THEN
+        claims := array(SELECT claim FROM claimlock_effects WHERE tries > 0 AND result IS NULL AND NOT unsent);
+        scan_time := clock_timestamp() - scan_start;
+      WHEN lock_not_available THEN
+        failures := failures + 1;
+        IF failures = 60 THEN
+          PERFORM claimlock_raise('55P03', 'claimlock_effects has been in use by other transactions for a minute, and nothing was '
+            'changed: look for a long transaction or a backup in pg_stat_activity, and apply the schema again');
+        END IF;
+        PERFORM pg_sleep(0.7);
+    END;
+  END LOOP;
+  PERFORM set_config('lock_timeout', own_lock_timeout, true);
+
+  -- withdrawn: the latest 100 invocations whose intents are refused.
+  ALTER TABLE claimlock_effects ADD COLUMN withdrawn text[];
+  -- index_as: 'pending' for every pending call. It is not a boolean, which the planner would take to match half of the rows.
+  IF current_setting('transaction_isolation') = 'read committed' AND NOT row_security_active('claimlock_effects') THEN
+    ALTER TABLE claimlock_effects ADD COLUMN index_as text;
+  ELSE
+    -- This transaction may not see every pending call, so all existing rows are indexed.
+    ALTER TABLE claimlock_effects ADD COLUMN index_as text DEFAULT 'pending';
+    ALTER TABLE claimlock_effects ALTER COLUMN index_as DROP DEFAULT;
+  END IF;
+  CREATE TRIGGER claimlock_index_pending BEFORE INSERT OR UPDATE ON claimlock_effects FOR EACH ROW
+    WHEN ((new.tries > 0 AND new.result IS NULL AND NOT new.unsent) <> (new.index_as IS NOT NULL))
+    EXECUTE FUNCTION claimlock_index_pending();
+  ALTER TABLE claimlock_effects ENABLE ALWAYS TRIGGER claimlock_index_pending;
+  -- Building the index takes about as long as the scan.
+  IF scan_time < interval '1 s' THEN
+    CREATE INDEX claimlock_effects_pending ON claimlock_effects (at) WHERE index_as = 'pending';
+  END IF;
+  UPDATE claimlock_effects SET index_as = 'pending'
+  WHERE (claim = ANY (claims) OR at >= scan_start - interval '1 s') AND tries > 0 AND result IS NULL AND NOT unsent
+    AND index_as IS NULL;
+
+  -- In a database where new functions are private, each gets the grants of its counterpart in version 1.
+  FOR command IN
+    SELECT 'GRANT EXECUTE ON FUNCTION ' || added || ' TO ' || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+    FROM (VALUES ('claimlock_withdraw', 'claimlock_unsent'), ('claimlock_resolve_unsent', 'claimlock_resolve')) AS f (added, model),
+      pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+    WHERE pg_proc.oid = model::regproc
+  LOOP
+    EXECUTE command;
+  END LOOP;
+END;
+END IF;
+
+IF NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('claimlock_effects_pending') AND indisvalid) THEN
+  RAISE WARNING USING MESSAGE = 'claimlock_pending reads the whole table, which is too large to index during the upgrade. '
+    'Run outside a transaction: DROP INDEX CONCURRENTLY IF EXISTS claimlock_effects_pending; '
+    'CREATE INDEX CONCURRENTLY claimlock_effects_pending ON claimlock_effects (at) WHERE index_as = ''pending'';';
+END IF;
+
+-- Calls that may have been sent and have no result, including those still running.
+-- The subquery makes the view read-only. A write through it would have the owner's privileges, and bypass row security.
+CREATE OR REPLACE VIEW claimlock_pending AS
+  SELECT id, scope, key, name, tries, at, clock_timestamp() - at AS age
+  FROM (SELECT id, scope, key, name, tries, at FROM claimlock_effects
+    WHERE index_as = 'pending' AND tries > 0 AND result IS NULL AND NOT unsent) AS pending;
+
+-- Supabase grants every new object to the roles of its public HTTP API. An existing installation may rely on such a grant.
+DECLARE
+  relations text := 'claimlock_effects, claimlock_fences, claimlock_pending';
+  roles text := (SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles WHERE rolname IN ('anon', 'authenticated'));
+BEGIN
+  IF is_new AND roles IS NOT NULL THEN
+    EXECUTE 'REVOKE ALL ON ' || relations || ' FROM ' || roles;
+    EXECUTE (
+      SELECT 'REVOKE ALL ON FUNCTION ' || string_agg(oid::regprocedure::text, ', ') || ' FROM ' || roles FROM pg_proc
+      WHERE starts_with(proname, 'claimlock_') AND pronamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema)
+        AND pg_has_role(proowner, 'USAGE')
+    );
+  ELSIF EXISTS (
+    SELECT FROM pg_class, aclexplode(relacl)
+    WHERE oid = ANY (string_to_array(relations, ', ')::regclass[]) AND grantee IN (to_regrole('anon'), to_regrole('authenticated'))
+  ) THEN
+    RAISE WARNING USING MESSAGE = 'the roles of a public HTTP API may be able to read keys and delete steps. '
+      'Unless your application connects as one of them, run: REVOKE ALL ON ' || relations || ' FROM ' || roles || ';';
+  END IF;
+END;
 END
 $schema$;

@@ -1,11 +1,12 @@
-import subprocess
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 from uuid import uuid4
 
 import psycopg
 import pytest
-from shop import ROOT, Shop
+from database import Connection, Postgres
+from shop import Shop
 
 # A test holds an advisory lock to stop a handler between the commit of its intent and its lease check.
 SETUP = """
@@ -20,14 +21,16 @@ $$;
 
 
 @pytest.fixture(scope="session")
-def database_url():
-    script = ROOT / "tests/effects/postgres.sh"
-    with subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as postgres:
-        url = postgres.stdout.readline().strip()
-        assert url, "PostgreSQL did not start"
-        with psycopg.connect(url) as db:
-            db.execute(SETUP)
-        yield url
+def postgres():
+    with Postgres() as postgres:
+        yield postgres
+
+
+@pytest.fixture(scope="session")
+def database_url(postgres):
+    with psycopg.connect(postgres.url) as db:
+        db.execute(SETUP)
+    return postgres.url
 
 
 @pytest.fixture(scope="module")
@@ -41,3 +44,23 @@ def shop(database_url):
 @pytest.fixture
 def key():
     return uuid4().hex
+
+
+@pytest.fixture
+def step(key):
+    """Each call describes a new attempt."""
+
+    def step(name="a", **changes):
+        names = {"claim": key, "id": key + name, "scope": "", "key": key, "name": name, "attempt": uuid4().hex}
+        return names | {"version": 1, "request": "r", "lease_ms": 40_000, "retention_ms": 86_400_000} | changes
+
+    return step
+
+
+@pytest.fixture
+def create(postgres):
+    """Creates a database from scripts, and connects to it."""
+    with ExitStack() as stack:
+        yield lambda *scripts: stack.enter_context(
+            Connection.connect(postgres.create_database(*scripts), autocommit=True)
+        )

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # Starts a temporary PostgreSQL with the application schema, prints its URL, and stops it when standard input closes.
+# For the input lines `crash` and `start`, it does that to the server and prints `done`.
 #
 #   tests/effects/postgres.sh [POSTGRES_OPTION...]
 set -euo pipefail
-schema=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)/src/ledger/effects.sql
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+schema=$root/src/ledger/effects.sql
 # Debian keeps the server's programs off PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
 directory=$(mktemp -d /tmp/claimlock-postgres-XXXXXX)
@@ -19,13 +21,18 @@ trap 'run pg_ctl stop --mode immediate || true; rm -rf "$directory"' EXIT
 fail() { cat output >&2 && exit 1; }
 
 run initdb --username postgres --auth trust --encoding UTF8 --locale C --no-sync || fail
-# It cannot choose a free port itself. These are below the ephemeral range.
-for try in {1..10}; do
-    port=$((10000 + RANDOM % 10000))
-    if run pg_ctl start --wait --options "-h 127.0.0.1 -p $port -k '' -N 300 -F $*"; then break; fi
-    [[ $try -lt 10 ]] || fail
-done
+port=$("$root/scripts/reserve-port.sh" $$)
+options="-h 127.0.0.1 -p $port -k '' -N 300 -F $*"
+start() { run pg_ctl start --wait --options "$options" || fail; }
+start
 url=postgresql://postgres@127.0.0.1:$port/postgres
 psql --no-psqlrc --quiet --set ON_ERROR_STOP=1 --file "$schema" "$url" >&2
 echo "$url"
-while read -r; do :; done
+while read -r command; do
+    case $command in
+        crash) run pg_ctl stop --mode immediate || fail ;;
+        start) start ;;
+        *) continue ;;
+    esac
+    echo "done"
+done

@@ -1,17 +1,16 @@
 """A deployment of the checkout services that README.md specifies."""
 
 import os
-import socket
 import subprocess
 import sys
 import threading
-import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import httpx
 import psycopg
 from claimlock.testing import find_binary, start_claimlock
+from harness import free_port, until  # noqa: F401
 from provider import Provider
 
 ROOT = Path(__file__).parents[2]
@@ -19,27 +18,16 @@ LEASE = 2
 BODY = '{"cents": 4200, "item": "tea"}'
 CHECKOUT = "send:claimed,call:charge,send:recorded,once:order,send:committed"
 UNPROTECTED = "send:claimed,send:charge,send:recorded,insert:,send:committed"
+# CHECKOUT_ROOT selects the services of a released version.
+SOURCE = Path(os.environ.get("CHECKOUT_ROOT", ROOT))
 SERVICES = {
-    "python": [sys.executable, ROOT / "clients/python/conformance/checkout.py"],
-    "typescript": ["node", ROOT / "clients/typescript/dist/conformance/checkout.js"],
-    "go": [ROOT / "target/go/checkout"],
-    "java": [ROOT / "clients/java/conformance/run.sh", "Checkout"],
+    "python": [sys.executable, SOURCE / "clients/python/conformance/checkout.py"],
+    "typescript": ["node", SOURCE / "clients/typescript/dist/conformance/checkout.js"],
+    "go": [SOURCE / "target/go/checkout"],
+    "java": [SOURCE / "clients/java/conformance/run.sh", "Checkout"],
     "rust": [os.environ.get("RUST_CHECKOUT", ROOT / "target/debug/claimlock-rust-checkout")],
 }
 HTTP = httpx.Client(timeout=60, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
-
-
-def until(read, condition=bool):
-    deadline = time.monotonic() + 60
-    while not condition(value := read()):
-        assert time.monotonic() < deadline, f"timed out at {value} {getattr(value, 'text', '')}"
-        time.sleep(0.1)
-    return value
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 class Worker:
@@ -73,12 +61,15 @@ class Worker:
 class Shop(ExitStack):
     def start(self, database_url, directory):
         self.database_url, self._directory = database_url, directory
-        self.db = self.enter_context(psycopg.connect(database_url, autocommit=True))
+        self.connect()
         self.provider = self.enter_context(Provider())
         self.callback(self.provider.shutdown)
         self._start_redis()
         self.callback(self._kill_redis)
         self.server = self.start_server()
+
+    def connect(self):
+        self.db = self.enter_context(psycopg.connect(self.database_url, autocommit=True))
 
     def _start_redis(self):
         arguments = ["--port", "0", "--unixsocket", "redis.sock", "--save", "", "--logfile", "redis.log"]
@@ -104,6 +95,7 @@ class Shop(ExitStack):
             "CLAIMLOCK_ENDPOINT": self.server.endpoint,
             "DATABASE_URL": self.database_url,
             "PROVIDER_URL": self.provider.url,
+            "PYTHONPATH": str(SOURCE / "clients/python/src"),
         }
         worker = Worker(language, os.environ | defaults | variables)
         self.callback(worker.kill)

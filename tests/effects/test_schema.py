@@ -2,33 +2,11 @@
 
 import json
 import subprocess
-from contextlib import contextmanager
-from uuid import uuid4
 
-import psycopg
 import pytest
 from claimlock.testing import find_binary
+from database import Connection, fails
 from shop import until
-
-
-class Connection(psycopg.Connection):
-    def value(self, query, *parameters):
-        return self.execute(query, parameters).fetchone()[0]
-
-    def call(self, function, step, *parameters):
-        query = f"SELECT claimlock_{function}(%s{', %s' * len(parameters)})"
-        return json.loads(self.value(query, json.dumps(step), *map(str, parameters)))
-
-    def once(self, step, result="1"):
-        with self.transaction():
-            reply = self.call("begin", step)
-            if reply["action"] == "run":
-                self.call("finish", step, result, "")
-        return reply
-
-    def age(self, step):
-        old = "now() - interval '36 days'"
-        self.execute(f"UPDATE claimlock_effects SET at = {old}, created_at = {old} WHERE id = %s", [step["id"]])
 
 
 def connect(database_url):
@@ -39,24 +17,6 @@ def connect(database_url):
 db, other = pytest.fixture(connect, name="db"), pytest.fixture(connect, name="other")
 
 
-@pytest.fixture
-def step(key):
-    """Each call describes a new attempt."""
-
-    def step(name="a", **changes):
-        names = {"claim": key, "id": key + name, "scope": "", "key": key, "name": name, "attempt": uuid4().hex}
-        return names | {"version": 1, "request": "r", "lease_ms": 40_000, "retention_ms": 86_400_000} | changes
-
-    return step
-
-
-@contextmanager
-def fails(sqlstate, message=None):
-    with pytest.raises(psycopg.Error, match=message) as raised:
-        yield
-    assert raised.value.sqlstate == sqlstate
-
-
 def test_applying_again_keeps_rows_and_newer_versions(db, step):
     schema = subprocess.check_output([find_binary(), "schema"], text=True)
     db.once(step())
@@ -64,13 +24,13 @@ def test_applying_again_keeps_rows_and_newer_versions(db, step):
         # With parameters, as many migration tools send it.
         db.execute(schema, [], prepare=True)
         assert db.once(step())["result"] == "1"
-        db.execute("CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql AS 'SELECT 2'")
+        db.execute("CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql AS 'SELECT 3'")
         db.execute(schema)
-        assert db.value("SELECT claimlock_schema_version()") == 2
+        assert db.value("SELECT claimlock_schema_version()") == 3
 
 
 @pytest.mark.parametrize(
-    ("changes", "sqlstate"), [({"version": 2}, "CL013"), ({"request": "other"}, "CL010"), ({"issuer": "b"}, "CL010")]
+    ("changes", "sqlstate"), [({"version": 3}, "CL013"), ({"request": "other"}, "CL010"), ({"issuer": "b"}, "CL010")]
 )
 def test_refused_retry(db, step, changes, sqlstate):
     db.once(step(issuer="a"))
@@ -165,6 +125,72 @@ def test_one_caller_wins_a_rerun(db, step):
     assert late["result"] == "2"
     assert "may have happened twice" in late["error"]
     assert "differs" in late["warning"]
+
+
+def test_repeated_name_warns_against_a_try_number(db, step):
+    attempt = step()
+    db.call("intend", attempt | {"invocation": "1"}, 0)
+    with fails("CL011", "retry wrapper.*Never put a try number in a name.*item's ID"):
+        db.call("intend", attempt | {"invocation": "2"}, 0)
+
+
+@pytest.mark.parametrize(
+    ("events", "pending"),
+    [
+        ("intend:a withdraw:a", None),
+        ("intend:a intend:a", "a"),
+        ("withdraw:a !intend:a", None),
+        ("intend:a unsent:a !intend:a", None),
+        ("withdraw:a withdraw:b intend:c unsent:c !intend:a !intend:b", None),
+        # An earlier invocation, a later one, and a later one with the same try number.
+        ("intend:a withdraw:b", "a"),
+        ("intend:a withdraw:a intend:b withdraw:a", "b"),
+        ("intend:a lose:a intend:b withdraw:a", "b"),
+        ("intend:a lose:a intend:b !unsent:a", "b"),
+    ],
+)
+@pytest.mark.parametrize("sender", ["client", "operator"])
+def test_withdrawal_matches_one_invocation(db, step, key, events, pending, sender):
+    """All invocations belong to one attempt. "!" marks a statement that is refused."""
+    attempt = step()
+    for event in events.split():
+        action, invocation = event.split(":")
+        arguments = attempt | {"invocation": invocation}
+        if action == "lose":
+            db.execute("DELETE FROM claimlock_effects WHERE key = %s", [key])
+        elif action == "withdraw" and sender == "operator" and events.startswith("intend"):
+            db.value("SELECT claimlock_resolve_unsent(%s, %s)", attempt["id"], invocation)
+        elif action == "withdraw":
+            db.call(action, arguments)
+        elif action.startswith("!"):
+            with fails("55P03"):
+                db.call(action[1:], arguments, int(action == "!unsent"))
+        elif action == "intend":
+            tries = (reply := db.call(action, arguments, 0))["tries"]
+            assert reply["action"] == "run"
+        else:
+            db.call(action, arguments, tries)
+    query = "SELECT max(started_by) FROM claimlock_pending JOIN claimlock_effects USING (id, key) WHERE key = %s"
+    assert db.value(query, key) == pending
+
+
+def test_withdrawal_waits_for_an_uncommitted_intent(db, other, step):
+    invocation = step(invocation="a")
+    with other.transaction():
+        other.call("intend", invocation, 0)
+        with fails("55P03"):
+            db.call("withdraw", invocation)
+    db.call("withdraw", invocation)
+    assert db.call("intend", step(), 0) == {"action": "run", "tries": 2}
+
+
+def test_withdrawal_keeps_a_result(db, step):
+    invocation = step(invocation="a")
+    db.call("intend", invocation, 0)
+    db.call("record", step(), 0, "7", "")
+    db.call("withdraw", invocation)
+    assert db.value("SELECT claimlock_resolve_unsent(%s, 'a')", invocation["id"]) is False
+    assert db.call("intend", step(), 0)["result"] == "7"
 
 
 def test_result_outlives_a_lost_intent(db, step):
