@@ -181,16 +181,11 @@ def test_restart(shop, postgres, worker, stages, key):
 @pytest.mark.parametrize(
     "schema", [pytest.param(SCHEMA_1, id="schema-1") if SOURCE == ROOT else pytest.param(SCHEMA, id="released")]
 )
-def test_control(shop, postgres, language, stages, key, schema):
-    """Without withdrawals, the same restart leaves a call that was never sent."""
-    url = postgres.create_database(schema, ORDERS, instrumented("confirm"))
-    with warm_worker(shop, language, DATABASE_URL=url) as worker:
-        stage = stages(url)
-        stage.stop(key, "confirm")
-        reply = stage.post(worker, key)
-        stage.wait()
-        stage.restart(postgres)
-        assert not reply.result().is_success
+def test_control(shop, postgres, language, key, schema):
+    """Without withdrawals, a lost reply leaves a call that was never sent."""
+    url = postgres.create_database(schema, ORDERS, instrumented("intend"))
+    with LossyProxy(url) as proxy, warm_worker(shop, language, DATABASE_URL=proxy.url) as worker:
+        proxy.faults[f"intend {key}"] = "commit"
         until(lambda: worker.post(key), lambda _: shop.provider.visits[key].count("find") == 10)
     with psycopg.connect(url) as db:
         assert db.execute("SELECT key FROM claimlock_pending").fetchall() == [(key,)]
