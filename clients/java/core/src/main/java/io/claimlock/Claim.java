@@ -1,6 +1,5 @@
 package io.claimlock;
 
-import static io.claimlock.Durations.SECOND;
 import static io.claimlock.Durations.now;
 
 import com.google.common.hash.Hasher;
@@ -58,7 +57,6 @@ public final class Claim extends Lease implements ClaimResult {
   }
 
   private static final Duration DEFAULT_RETENTION = Duration.ofDays(1);
-  private static final long COMPLETION_RETRY_TIME = 600 * SECOND;
 
   final Steps steps = new Steps();
 
@@ -211,8 +209,19 @@ public final class Claim extends Lease implements ClaimResult {
   public <T, E extends Exception> T once(
       Connection transaction, String name, StepCodec<T> codec, StepFunction<Connection, T, E> work)
       throws SQLException, E {
-    var step = new Step<>(this, SqlExecutor.of(transaction), name, codec);
-    return step.once(() -> work.apply(StepConnection.wrap(transaction, step)), null);
+    return once(transaction, name, codec, work, null);
+  }
+
+  /** Runs a step in a JDBC transaction, with an idle timeout. See the full form. */
+  public <T, E extends Exception> T once(
+      Connection transaction,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<Connection, T, E> work,
+      Duration idleTimeout)
+      throws SQLException, E {
+    var step = new OnceStep<>(this, SqlExecutor.of(transaction), name, codec);
+    return step.execute(() -> work.apply(StepConnection.wrap(transaction, step)), idleTimeout);
   }
 
   /** Runs a step with the default idle timeout. See the full form. */
@@ -239,7 +248,7 @@ public final class Claim extends Lease implements ClaimResult {
       StepWork<T, E> work,
       Duration idleTimeout)
       throws X, E {
-    return new Step<>(this, transaction, name, codec).once(work, idleTimeout);
+    return new OnceStep<>(this, transaction, name, codec).execute(work, idleTimeout);
   }
 
   /** Records a call through a JDBC pool, and never reruns it. See the full form. */
@@ -250,14 +259,28 @@ public final class Claim extends Lease implements ClaimResult {
       StepFunction<String, T, ?> run,
       StepFunction<String, Optional<T>, ?> recover)
       throws SQLException {
-    return callOnce(SqlExecutor.of(pool), name, codec, run, recover, null);
+    return callOnce(CallPool.of(pool), name, codec, run, recover);
+  }
+
+  /** Records a call through a pool with options, and never reruns it. See the full form. */
+  public <T> T callOnce(
+      CallPool pool,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<String, T, ?> run,
+      StepFunction<String, Optional<T>, ?> recover)
+      throws SQLException {
+    return callOnce(pool, name, codec, run, recover, null);
   }
 
   /**
    * Starts an external call at most once for this key and name, and returns the same result to
    * every attempt. Both functions receive the {@link #reference}.
    *
-   * @param database commits each statement on the primary
+   * <p>If this fails or is interrupted before {@code run} starts, or cannot record the result, the
+   * client keeps trying to store that in the background, for up to ten minutes.
+   *
+   * @param database commits each statement on the primary; usually a {@link CallPool}
    * @param run makes the call. It returns a decline as a result, and throws {@link
    *     NoEffectException} only if the call is certain to have done nothing.
    * @param recover finds an earlier attempt's call. It returns empty only if the provider does not
@@ -265,7 +288,9 @@ public final class Claim extends Lease implements ClaimResult {
    * @param rerunAfter the age at which a call that is not found runs again, or null for never. At
    *     least the lease. A call that was delayed for longer happens twice.
    * @throws CallPendingException if the call may have happened, and has no recorded result
-   * @throws IllegalStateException inside a transaction, or if this attempt has used the name
+   * @throws IllegalStateException inside a transaction, if this attempt has used the name, or if
+   *     the result cannot be stored
+   * @throws CallException if the thread was interrupted before {@code run} started
    */
   public <T, X extends Exception> T callOnce(
       SqlExecutor<X> database,
@@ -275,7 +300,7 @@ public final class Claim extends Lease implements ClaimResult {
       StepFunction<String, Optional<T>, ?> recover,
       Duration rerunAfter)
       throws X {
-    return new Step<>(this, database, name, codec).callOnce(run, recover, rerunAfter);
+    return new CallStep<>(this, database, name, codec).execute(run, recover, rerunAfter);
   }
 
   /**
@@ -483,7 +508,7 @@ public final class Claim extends Lease implements ClaimResult {
   }
 
   private void retryCompletion() {
-    long limit = now() + COMPLETION_RETRY_TIME;
+    long limit = now() + Session.RETRY_TIME;
     CompleteRequest message = completion;
     for (int failures = 0; session.leases.contains(this); failures++) {
       try {
@@ -498,7 +523,7 @@ public final class Claim extends Lease implements ClaimResult {
           stopRenewing();
           throw e;
         } else {
-          Rpc.sleep(Durations.backoff(failures, 5 * SECOND));
+          Rpc.sleep(Durations.backoff(failures, Session.MAX_RETRY_DELAY));
         }
       }
     }

@@ -200,7 +200,8 @@ public final class Claimlock implements AutoCloseable {
   /**
    * Reports all leases as lost, and gives {@linkplain Lease#markRunning running} work up to 2 s to
    * finish; after that, its lease is left to expire. Releases the other locks, abandons the other
-   * claims with an unknown effect, and disconnects. Takes at most the call timeout.
+   * claims with an unknown effect, makes a last try of what {@code callOnce} could not write, and
+   * disconnects. Takes at most the call timeout.
    */
   @Override
   public void close() {

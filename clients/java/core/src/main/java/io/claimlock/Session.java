@@ -35,6 +35,11 @@ final class Session {
   /** How long an interrupted thread waits for a release, and a closing client for running work. */
   private static final long GRACE = 2 * Durations.SECOND;
 
+  /** How long Complete and late writes are retried in the background, and the longest backoff. */
+  static final long RETRY_TIME = 600 * Durations.SECOND;
+
+  static final long MAX_RETRY_DELAY = 5 * Durations.SECOND;
+
   /** The loss that every lease reports once the client is closing. */
   final LeaseLostException closing =
       new LeaseLostException(LeaseLostException.Reason.RELEASED, "the client was closed");
@@ -46,6 +51,7 @@ final class Session {
   final Rpc rpc;
   final KeepAlive keepAlive;
   final Set<Lease> leases = ConcurrentHashMap.newKeySet();
+  final LateWrites lateWrites = new LateWrites(this);
 
   /** Not the renewal thread, so that a stalled renewal cannot delay the report of a loss. */
   final ScheduledExecutorService expiryTimer;
@@ -188,6 +194,7 @@ final class Session {
       LOG.log(Level.WARNING, "closed before all leases were ended; the rest will expire");
     }
     leases.forEach(Lease::stopRenewing);
+    lateWrites.close();
     background.shutdownNow();
     rpc.close();
     keepAlive.close();

@@ -9,6 +9,7 @@ import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Collections;
 import java.util.List;
+import java.util.Optional;
 
 /** Calls the functions that {@code claimlock schema} prints, and maps their errors. */
 record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
@@ -31,6 +32,37 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
     return member == null || member.isJsonNull() ? "" : member.getAsString();
   }
 
+  /** The SQLSTATE of an error or its causes, or empty. */
+  static String state(Throwable error) {
+    return databaseError(error).map(SQLException::getSQLState).orElse("");
+  }
+
+  /** Whether a retry may succeed. The statement may also have committed. */
+  static boolean isTransient(Throwable error) {
+    return state(error).matches("|(08|40|53|55|57|58)...|25006");
+  }
+
+  /** Whether another attempt has the step. */
+  static boolean isContention(Throwable error) {
+    return state(error).equals("55P03");
+  }
+
+  /** Whether this thread is interrupted, or an interrupt caused the error. */
+  static boolean isCancellation(Throwable error) {
+    return Thread.currentThread().isInterrupted()
+        || Throwables.getCausalChain(error).stream()
+            .anyMatch(InterruptedException.class::isInstance);
+  }
+
+  private static Optional<SQLException> databaseError(Throwable error) {
+    for (Throwable cause : Throwables.getCausalChain(error)) {
+      if (cause instanceof SQLException failure && failure.getSQLState() != null) {
+        return Optional.of(failure);
+      }
+    }
+    return Optional.empty();
+  }
+
   JsonObject call(String function, String... parameters) throws X {
     String placeholders = String.join(", ", Collections.nCopies(parameters.length, "?"));
     String value = execute("SELECT " + function + "(" + placeholders + ")", parameters);
@@ -47,12 +79,7 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
     try {
       return executor.execute(sql, List.of(parameters));
     } catch (Exception e) {
-      for (Throwable cause : Throwables.getCausalChain(e)) {
-        if (cause instanceof SQLException failure && failure.getSQLState() != null) {
-          throwIfMapped(failure);
-          break;
-        }
-      }
+      databaseError(e).ifPresent(this::throwIfMapped);
       throw e;
     }
   }

@@ -16,14 +16,14 @@ final class StepConnection extends AbstractInvocationHandler {
   private static final String IN_FAILED_TRANSACTION = "25P02";
 
   private final Object target;
-  private final Step<?, SQLException> step;
+  private final OnceStep<?, SQLException> step;
 
-  private StepConnection(Object target, Step<?, SQLException> step) {
+  private StepConnection(Object target, OnceStep<?, SQLException> step) {
     this.target = target;
     this.step = step;
   }
 
-  static Connection wrap(Connection connection, Step<?, SQLException> step) {
+  static Connection wrap(Connection connection, OnceStep<?, SQLException> step) {
     return Reflection.newProxy(Connection.class, new StepConnection(connection, step));
   }
 

@@ -19,13 +19,13 @@ final class Steps {
           .thenComparing(e -> e instanceof CallPendingException)
           .thenComparing(e -> e instanceof ClaimlockException);
 
-  private final Set<Step<?, ?>> running = new HashSet<>();
+  private final Set<Step<?>> running = new HashSet<>();
   private final Map<String, RuntimeException> failures = new LinkedHashMap<>();
   private String attempt;
   private boolean isEnded;
 
   /** Returns the ID of this attempt. */
-  synchronized String start(Step<?, ?> step) {
+  synchronized String start(Step<?> step) {
     checkOpen();
     running.add(step);
     if (attempt == null) {
@@ -45,14 +45,14 @@ final class Steps {
     }
   }
 
-  synchronized void resolve(Step<?, ?> step) {
+  synchronized void resolve(Step<?> step) {
     if (running.remove(step)) {
       failures.remove(step.name);
     }
   }
 
   /** Does nothing if the step was resolved first. */
-  synchronized void fail(Step<?, ?> step, Throwable cause) {
+  synchronized void fail(Step<?> step, Throwable cause) {
     if (running.remove(step)) {
       keep(
           step,
@@ -65,7 +65,7 @@ final class Steps {
   /** The result is final, because the response was made without what a running step finds later. */
   synchronized Optional<RuntimeException> end() {
     isEnded = true;
-    for (Step<?, ?> step : running) {
+    for (Step<?> step : running) {
       String message = "step \"" + step.name + "\" is still running; retry with the same key";
       keep(step, new ClaimRejectedException(message, IN_FLIGHT));
     }
@@ -77,7 +77,7 @@ final class Steps {
     return failures.values().stream().allMatch(Steps::isMismatch);
   }
 
-  private void keep(Step<?, ?> step, RuntimeException error) {
+  private void keep(Step<?> step, RuntimeException error) {
     failures.merge(step.name, error, (old, next) -> PRECEDENCE.compare(old, next) > 0 ? old : next);
   }
 

@@ -7,7 +7,9 @@ import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import com.google.gson.JsonPrimitive;
+import com.zaxxer.hikari.HikariDataSource;
 import io.claimlock.CallPendingException;
+import io.claimlock.CallPool;
 import io.claimlock.Claim;
 import io.claimlock.Claimlock;
 import io.claimlock.LockOptions;
@@ -30,11 +32,16 @@ import java.nio.file.Path;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import org.apache.catalina.startup.Tomcat;
 import org.apache.tomcat.util.modeler.Registry;
-import org.postgresql.ds.PGSimpleDataSource;
+import org.springframework.boot.logging.LogLevel;
+import org.springframework.boot.logging.LoggingSystem;
 import org.springframework.util.StringUtils;
 
 /** The checkout service of tests/effects. It restarts often, so it has no application context. */
@@ -43,12 +50,18 @@ public final class Checkout extends HttpServlet {
   private static final StepCodec<JsonElement> JSON =
       StepCodec.json(JsonElement::toString, JsonParser::parseString);
   private static final Claimlock client = new Claimlock();
-  private static final PGSimpleDataSource database = new PGSimpleDataSource();
+  private static final HikariDataSource database = new HikariDataSource();
+  private static final ExecutorService threads = Executors.newCachedThreadPool();
 
   public static void main(String[] args) throws Exception {
+    // HikariCP would log to stdout.
+    LoggingSystem.get(Checkout.class.getClassLoader()).setLogLevel(null, LogLevel.OFF);
     var url = URI.create(System.getenv("DATABASE_URL"));
-    database.setUrl("jdbc:" + url.toString().replace(url.getRawUserInfo() + "@", ""));
-    database.setUser(url.getUserInfo());
+    database.setJdbcUrl("jdbc:" + url.toString().replace(url.getRawUserInfo() + "@", ""));
+    database.setUsername(url.getUserInfo());
+    database.setMaximumPoolSize(Integer.parseInt(System.getenv().getOrDefault("POOL_SIZE", "20")));
+    database.setMinimumIdle(0);
+    database.setConnectionTimeout(5000);
     var options =
         new IdempotencyOptions(OnLeaseOver.TAKE_OVER)
             .scope(Orders::user)
@@ -87,9 +100,19 @@ public final class Checkout extends HttpServlet {
   @Override
   protected void doPost(HttpServletRequest request, HttpServletResponse response)
       throws IOException, ServletException {
+    Claim claim = IdempotencyFilter.requireClaim(request);
+    String steps = request.getHeader("X-Steps");
+    int rerunAfter = request.getIntHeader("X-Rerun-After");
+    if (request.getHeader("X-Cancel") != null) {
+      Future<?> actions = threads.submit(() -> runSteps(claim, steps, rerunAfter));
+      send("cancel", claim, "");
+      actions.cancel(true);
+      response.setStatus(503);
+      return;
+    }
     JsonElement body;
     try {
-      body = runSteps(request);
+      body = runSteps(claim, steps, rerunAfter);
       int status = request.getIntHeader("X-Status");
       response.setStatus(status < 0 ? 201 : status);
     } catch (SQLException | RuntimeException e) {
@@ -103,28 +126,37 @@ public final class Checkout extends HttpServlet {
     response.getOutputStream().write(body.toString().getBytes(UTF_8));
   }
 
-  private static JsonArray runSteps(HttpServletRequest request) throws SQLException {
-    Claim claim = IdempotencyFilter.requireClaim(request);
+  private static JsonArray runSteps(Claim claim, String steps, int rerunAfter) throws SQLException {
     var results = new JsonArray();
-    for (String step : StringUtils.tokenizeToStringArray(request.getHeader("X-Steps"), ",")) {
-      String[] parts = step.split(":", 2);
-      String name = parts[1];
-      switch (parts[0]) {
-        case "send" -> send(name, claim, "");
-        case "reference" -> results.add(claim.reference(name));
-        case "call" -> results.add(call(claim, name, request.getIntHeader("X-Rerun-After")));
-        case "once" -> results.add(transaction(tx -> once(claim, name, tx)));
-        case "insert" -> results.add(transaction(tx -> insert(claim, tx)));
-        case "fence" -> results.add(fence(claim, name));
-        default -> throw new IllegalArgumentException("unknown action " + step);
+    var held = new ArrayList<Connection>();
+    try {
+      for (String step : StringUtils.tokenizeToStringArray(steps, ",")) {
+        String[] parts = step.split(":", 2);
+        String name = parts[1];
+        switch (parts[0]) {
+          case "send" -> send(name, claim, "");
+          case "reference" -> results.add(claim.reference(name));
+          case "call" -> results.add(call(claim, name, rerunAfter));
+          case "once" -> results.add(transaction(tx -> once(claim, name, tx)));
+          case "insert" -> results.add(transaction(tx -> insert(claim, tx)));
+          case "hold" -> held.add(database.getConnection());
+          case "fence" -> results.add(fence(claim, name));
+          default -> throw new IllegalArgumentException("unknown action " + step);
+        }
+      }
+    } finally {
+      for (Connection connection : held) {
+        connection.close();
       }
     }
     return results;
   }
 
   private static JsonElement call(Claim claim, String name, int rerunAfter) throws SQLException {
+    String timeout = System.getenv("STARVATION_TIMEOUT_MS");
+    CallPool pool = CallPool.of(database);
     return claim.callOnce(
-        SqlExecutor.of(database),
+        timeout == null ? pool : pool.starvationTimeout(Duration.ofMillis(Long.parseLong(timeout))),
         name,
         JSON,
         reference -> send("charge", claim, reference).orElseThrow(),

@@ -1,0 +1,11 @@
+package io.claimlock;
+
+/**
+ * An executor for one connection or transaction that belongs to the caller. The client uses it only
+ * while a step runs, and never retries on it in the background.
+ */
+@FunctionalInterface
+public interface BoundExecutor<X extends Exception> extends SqlExecutor<X> {
+  /** Reports that {@code once} is about to throw, and that its transaction cannot commit. */
+  default void onStepFailed() {}
+}

@@ -1,0 +1,81 @@
+package io.claimlock;
+
+import com.google.gson.JsonObject;
+import io.claimlock.Claim.StepFunction;
+import io.claimlock.PoolWait.Patience;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.Objects;
+
+/** The database of one {@code callOnce}: a pool, a single connection or another executor. */
+final class CallDatabase<X extends Exception> {
+  /** A routing data source has chosen another database than it did for the intent. */
+  static final class ReroutedException extends IllegalStateException {
+    ReroutedException() {
+      super("the DataSource leads to another database outside the request");
+    }
+  }
+
+  private final Session session;
+  private final SqlExecutor<X> executor;
+  private final Thread caller = Thread.currentThread();
+  private volatile String url;
+
+  CallDatabase(Session session, SqlExecutor<X> executor) {
+    this.session = session;
+    this.executor = executor;
+  }
+
+  /** Whether it must not be used after {@code callOnce} has ended. */
+  boolean isBound() {
+    return executor instanceof BoundExecutor;
+  }
+
+  /** Equal for calls on the same pool. Applications often create an executor for each request. */
+  Object poolKey() {
+    return executor instanceof CallPool pool ? pool.dataSource : executor.getClass();
+  }
+
+  /** Runs statements, on one connection if the executor is a pool. */
+  @SuppressWarnings("unchecked") // For a pool, X is SQLException.
+  JsonObject use(Patience patience, StepFunction<Sql<X>, JsonObject, X> statements) throws X {
+    if (!(executor instanceof CallPool pool)) {
+      return statements.apply(new Sql<>(executor, true));
+    }
+    var wait = new PoolWait(pool, patience);
+    try {
+      Connection connection = wait.borrow(session.expiryTimer);
+      try {
+        checkRoute(connection.getMetaData().getURL());
+        return statements.apply(new Sql<>((SqlExecutor<X>) SqlExecutor.of(connection), true));
+      } finally {
+        wait.release(connection);
+      }
+    } catch (SQLException e) {
+      throw (X) e;
+    }
+  }
+
+  /**
+   * Runs statements that store what only this process knows. Pools refuse an interrupted thread, so
+   * this hides the interrupt, and waits only briefly instead.
+   */
+  JsonObject useDespiteInterrupt(StepFunction<Sql<X>, JsonObject, X> statements) throws X {
+    boolean wasInterrupted = Thread.interrupted();
+    try {
+      return use(wasInterrupted ? Patience.BRIEF : Patience.UNLIMITED, statements);
+    } finally {
+      if (wasInterrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
+  }
+
+  private void checkRoute(String current) {
+    if (Thread.currentThread().equals(caller)) {
+      url = current;
+    } else if (!Objects.equals(url, current)) {
+      throw new ReroutedException();
+    }
+  }
+}

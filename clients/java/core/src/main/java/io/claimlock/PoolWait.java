@@ -1,0 +1,182 @@
+package io.claimlock;
+
+import static io.claimlock.Durations.MILLISECOND;
+import static io.claimlock.Durations.SECOND;
+import static io.claimlock.Durations.now;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import com.google.common.collect.MapMaker;
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.SQLTransientConnectionException;
+import java.util.Map;
+import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.atomic.AtomicInteger;
+import javax.sql.DataSource;
+
+/**
+ * Borrows one connection, and tells a starved pool from a busy one.
+ *
+ * <p>The caller's own thread waits, because routing and transaction-aware data sources depend on
+ * it. A timer interrupts a wait that must end before the pool's own time limit.
+ */
+final class PoolWait {
+  /** How long to wait. A failure to connect and an interrupt always end the wait. */
+  enum Patience {
+    BRIEF,
+    UNTIL_STARVED,
+    UNLIMITED
+  }
+
+  /** What all waits have seen of one pool. */
+  private static final class Activity {
+    final AtomicInteger waits = new AtomicInteger();
+    volatile long movedAt;
+  }
+
+  private static final long BRIEF_TIME = 200 * MILLISECOND;
+  private static final long DEFAULT_STARVATION_TIMEOUT = 10 * SECOND;
+  private static final long CHECK_INTERVAL = 25 * MILLISECOND;
+  private static final Map<DataSource, Activity> ACTIVITY = new MapMaker().weakKeys().makeMap();
+
+  private final CallPool pool;
+  private final Patience patience;
+  private final PoolProbe probe;
+  private final Activity activity;
+  private final Thread thread = Thread.currentThread();
+  private final long startedAt = now();
+
+  /** Zero if only the pool's own limit applies. */
+  private final long timeout;
+
+  // Shared with the timer, and guarded by this.
+  private long seemedToMoveAt = startedAt;
+  private int otherWaits;
+  private boolean isWaiting = true;
+  private boolean hasExpired;
+
+  PoolWait(CallPool pool, Patience patience) {
+    this.pool = pool;
+    this.patience = patience;
+    probe = PoolProbe.of(pool.dataSource);
+    activity = ACTIVITY.computeIfAbsent(probe.pool, unused -> new Activity());
+    timeout =
+        switch (patience) {
+          case BRIEF -> BRIEF_TIME;
+          case UNLIMITED -> 0;
+          case UNTIL_STARVED -> starvationTimeout();
+        };
+  }
+
+  Connection borrow(ScheduledExecutorService timer) throws SQLException {
+    Future<?> checks =
+        timer.scheduleWithFixedDelay(this::check, CHECK_INTERVAL, CHECK_INTERVAL, NANOSECONDS);
+    activity.waits.incrementAndGet();
+    try {
+      Connection connection = waitWhileBusy();
+      activity.movedAt = now();
+      return connection;
+    } finally {
+      activity.waits.decrementAndGet();
+      checks.cancel(false);
+      stopChecking();
+    }
+  }
+
+  /** Does not throw, because the statements have succeeded or have an error of their own. */
+  void release(Connection connection) {
+    activity.movedAt = now();
+    try {
+      connection.close();
+    } catch (SQLException | RuntimeException e) {
+      Session.LOG.log(Level.WARNING, "cannot return a connection to its pool", e);
+    }
+  }
+
+  private long starvationTimeout() {
+    if (pool.starvationTimeout != null) {
+      return NANOSECONDS.convert(pool.starvationTimeout);
+    }
+    return probe.hasTimeLimit() ? 0 : DEFAULT_STARVATION_TIMEOUT;
+  }
+
+  private Connection waitWhileBusy() throws SQLException {
+    while (true) {
+      long triedAt = now();
+      try {
+        return pool.open();
+      } catch (SQLException e) {
+        if (patience == Patience.BRIEF) {
+          throw e;
+        }
+        if (hasExpired()) {
+          throw Sql.state(e).isEmpty() ? starvation(e) : e;
+        }
+        boolean hasMoved = activity.movedAt > triedAt;
+        if (Sql.isCancellation(e) || !probe.isBusy(e, now() - triedAt, hasMoved)) {
+          throw e;
+        }
+        if (patience == Patience.UNTIL_STARVED && !hasMoved && idleSince(startedAt) >= timeout) {
+          throw starvation(e);
+        }
+      }
+    }
+  }
+
+  private long idleSince(long time) {
+    return now() - Math.max(time, activity.movedAt);
+  }
+
+  private synchronized void check() {
+    if (!isWaiting || hasExpired || timeout == 0) {
+      return;
+    }
+    // The application's own use of the pool shows only as a shorter queue. A thread that gives up
+    // also shortens it, so this never extends a wait beyond the pool's own limit.
+    int others = Math.max(0, probe.waitingThreads() - activity.waits.get());
+    if (others < otherWaits || !probe.isFull()) {
+      seemedToMoveAt = now();
+    }
+    otherWaits = others;
+    long waited = patience == Patience.BRIEF ? now() - startedAt : idleSince(seemedToMoveAt);
+    if (waited >= timeout && !thread.isInterrupted()) {
+      hasExpired = true;
+      thread.interrupt();
+    }
+  }
+
+  private synchronized boolean hasExpired() {
+    return hasExpired;
+  }
+
+  private synchronized void stopChecking() {
+    isWaiting = false;
+    if (hasExpired) {
+      Thread.interrupted();
+    }
+  }
+
+  /** Keeps the type of the pool's own timeout error, which applications catch. */
+  private SQLException starvation(SQLException error) {
+    String message =
+        ("pool starvation: the pool made no progress for %d ms, so the call was not sent. Requests"
+                + " may each hold a connection while waiting for another, as in a transaction or"
+                + " with open-in-view. Give callOnce a separate pool; in Spring Boot, set"
+                + " claimlock.call-pool-size and pass it the CallPool bean")
+            .formatted(idleSince(startedAt) / MILLISECOND);
+    if (hasExpired()) {
+      // The error only reports the timer's interrupt, which callers must not take for their own.
+      return new SQLTransientConnectionException(message);
+    }
+    try {
+      SQLException sameType = error.getClass().getConstructor(String.class).newInstance(message);
+      sameType.initCause(error);
+      return sameType;
+    } catch (ReflectiveOperationException | IllegalStateException e) {
+      error.addSuppressed(new SQLTransientConnectionException(message));
+      return error;
+    }
+  }
+}
