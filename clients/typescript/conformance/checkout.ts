@@ -8,7 +8,8 @@ import { CallPending, claimlock, NoEffect } from "../src/index.js";
 import { transaction } from "./transaction.js";
 
 const LEASE = 2000;
-const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL, max: 20 }).on("error", console.error);
+const { DATABASE_URL, POOL_SIZE = 20, STARVATION_TIMEOUT_MS } = process.env;
+const pool = new pg.Pool({ connectionString: DATABASE_URL, max: Number(POOL_SIZE) }).on("error", console.error);
 
 async function send(path: string, key: string, reference = ""): Promise<unknown> {
   const url = `${process.env.PROVIDER_URL}/${path}?${new URLSearchParams({ key, reference })}`;
@@ -31,7 +32,22 @@ async function insert(database: pg.Pool | pg.PoolClient, key: string): Promise<{
   return { order: Number(rows[0].id) };
 }
 
-async function perform(req: Request, step: string): Promise<unknown> {
+async function performAll(req: Request): Promise<unknown[]> {
+  const held: pg.PoolClient[] = [];
+  try {
+    const results = [];
+    for (const step of req.get("X-Steps")?.match(/[^, ]+/g) ?? []) {
+      results.push(await perform(req, step, held));
+    }
+    return results.filter((result) => result !== undefined);
+  } finally {
+    for (const connection of held) {
+      connection.off("error", console.error).release();
+    }
+  }
+}
+
+async function perform(req: Request, step: string, held: pg.PoolClient[]): Promise<unknown> {
   const claim = requireClaim(req.idempotency);
   const { key } = claim;
   const [action, name = ""] = step.split(/:(.*)/);
@@ -46,6 +62,7 @@ async function perform(req: Request, step: string): Promise<unknown> {
         run: (reference) => send("charge", key, reference),
         recover: (reference) => send("find", key, reference),
         rerunAfter: req.get("X-Rerun-After") ? Number(req.get("X-Rerun-After")) : undefined,
+        starvationTimeout: STARVATION_TIMEOUT_MS ? Number(STARVATION_TIMEOUT_MS) : undefined,
       });
     case "once":
       return transaction(pool, async (tx) => {
@@ -60,6 +77,9 @@ async function perform(req: Request, step: string): Promise<unknown> {
       });
     case "insert":
       return insert(pool, key);
+    case "hold":
+      held.push((await pool.connect()).on("error", console.error));
+      return undefined;
     case "fence":
       return insertFenced(name, key);
     default:
@@ -93,11 +113,13 @@ const report: ErrorRequestHandler = (error, _req, res, _next) => void res.status
 const app = express();
 app.post("/checkout", protect, express.json(), async (req, res) => {
   try {
-    const results = [];
-    for (const step of req.get("X-Steps")?.match(/[^, ]+/g) ?? []) {
-      results.push(await perform(req, step));
+    const cancellation = req.get("X-Cancel") === undefined ? [] : [send("cancel", requireClaim(req.idempotency).key)];
+    const results = await Promise.race([performAll(req), ...cancellation]);
+    if (Array.isArray(results)) {
+      res.status(Number(req.get("X-Status") ?? 201)).json(results);
+    } else {
+      res.sendStatus(503);
     }
-    res.status(Number(req.get("X-Status") ?? 201)).json(results.filter((result) => result !== undefined));
   } catch (error) {
     if (req.get("X-Catch") === undefined) {
       throw error;

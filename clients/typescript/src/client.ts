@@ -7,6 +7,7 @@ import {
   type MessageShape,
 } from "@bufbuild/protobuf";
 import type { Context } from "./context.js";
+import { LateWrites } from "./effects/late-writes.js";
 import { lead, observe, watch } from "./election.js";
 import { Cancelled, LeaseLost, LockHeld } from "./errors.js";
 import {
@@ -79,7 +80,9 @@ export class Claimlock implements AsyncDisposable {
   constructor(settings: Settings = {}) {
     const rpc = new RpcClient(resolveSettings(settings));
     const closing = new Cancellation();
-    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background: new BackgroundTasks(), closing };
+    const background = new BackgroundTasks();
+    const lateWrites = new LateWrites(background, closing, rpc.settings.callTimeout);
+    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background, closing, lateWrites };
   }
 
   /**
@@ -287,13 +290,14 @@ export class Claimlock implements AsyncDisposable {
   }
 
   /**
-   * Waits for pending rollbacks and completions, retries failed completions once, and closes the connection. Claims and
-   * locks still held stop renewing, and their signals abort. An idle process can exit without calling this.
+   * Waits for pending rollbacks and completions, retries failed completions and late writes of `callOnce` once, and
+   * closes the connection. Claims and locks still held stop renewing, and their signals abort. An idle process can exit
+   * without calling this.
    *
    * @param options - `timeout`: the maximum wait in milliseconds. Default: unlimited.
    */
   async close(options: { timeout?: number } = {}): Promise<void> {
-    const { rpc, keepAlive, background } = this.#context;
+    const { rpc, keepAlive, background, lateWrites } = this.#context;
     this.#context.closing.abort();
     if (defaultClient === this) {
       defaultClient = undefined;
@@ -307,6 +311,7 @@ export class Claimlock implements AsyncDisposable {
     await drain();
     keepAlive.close();
     rpc.close();
+    await lateWrites.close();
   }
 
   /** Closes the client. */

@@ -1,3 +1,4 @@
+import type { LateWrites } from "./effects/late-writes.js";
 import type { KeepAlive, ManagedLease } from "./lease/keep-alive.js";
 import type { BackgroundTasks } from "./lease/pending-grant.js";
 import type { RpcClient } from "./transport/rpc-client.js";
@@ -10,6 +11,7 @@ export interface Context {
   readonly keepAlive: KeepAlive;
   readonly background: BackgroundTasks;
   readonly closing: Cancellation;
+  readonly lateWrites: LateWrites;
 }
 
 /** Removes a lease from the keep-alive stream. */

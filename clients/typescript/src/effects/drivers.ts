@@ -1,27 +1,69 @@
 import { invalid } from "../util/invalid-argument.js";
-import type { Database, PgDatabase, PrismaDatabase, SqlExecutor } from "./types.js";
+import type {
+  Database,
+  DrizzleDatabase,
+  PgDatabase,
+  PostgresJsDatabase,
+  PrismaDatabase,
+  SqlExecutor,
+} from "./types.js";
+
+export interface Driver {
+  readonly kind: "node-postgres" | "postgres.js" | "Prisma" | "executor";
+  /** The driver's own object. */
+  readonly handle: object;
+  readonly executor: SqlExecutor;
+  /** Whether it is known to be one connection, which belongs to the caller. */
+  readonly isConnection: boolean;
+}
+
+export function has(value: unknown, member: string): boolean {
+  return Reflect.get(Object(value), member) !== undefined;
+}
 
 /** Recognises a driver by its public members, so that none has to be imported. */
-export function executorOf(database: Database): SqlExecutor {
-  const has = (member: string) => Reflect.get(Object(database), member) !== undefined;
+export function driverOf(handle: Database): Driver {
   // First, because a Prisma client has a property for each of the application's models.
-  if (has("$queryRawUnsafe")) {
-    return prismaExecutor(database as PrismaDatabase);
+  if (has(handle, "$queryRawUnsafe")) {
+    const executor = prismaExecutor(handle as PrismaDatabase);
+    return { kind: "Prisma", handle, executor, isConnection: !has(handle, "$connect") };
   }
-  if (has("queryText")) {
-    return database as SqlExecutor;
+  if (has(handle, "queryText")) {
+    return { kind: "executor", handle, executor: handle as SqlExecutor, isConnection: false };
   }
   // The drivers of other databases also have `query`.
-  if (has("query") && (has("escapeLiteral") || has("totalCount"))) {
-    return pgExecutor(database as PgDatabase);
+  if (has(handle, "query") && (has(handle, "escapeLiteral") || has(handle, "totalCount"))) {
+    const executor = pgExecutor(handle as PgDatabase);
+    return { kind: "node-postgres", handle, executor, isConnection: !has(handle, "totalCount") };
   }
-  throw invalid("database", "only PostgreSQL is supported: pass a node-postgres or Prisma client, or an SqlExecutor");
+  if (has(handle, "unsafe") && has(handle, "typed")) {
+    const executor = postgresJsExecutor(handle as PostgresJsDatabase);
+    return { kind: "postgres.js", handle, executor, isConnection: !has(handle, "end") };
+  }
+  // A Drizzle transaction has no `$client`. If this private property changes, Drizzle is refused below.
+  const client: Database | undefined = Object((handle as DrizzleDatabase | undefined)?._?.session).client;
+  if (client !== undefined) {
+    return driverOf(client);
+  }
+  throw invalid(
+    "database",
+    "only PostgreSQL is supported: pass node-postgres, postgres.js, Drizzle on one of them, Prisma or an SqlExecutor",
+  );
 }
 
 export function pgExecutor(database: PgDatabase): SqlExecutor {
   return {
     async queryText(text, parameters) {
       const { rows } = await database.query({ text, values: [...parameters], rowMode: "array" });
+      return rows[0]?.[0] as string | undefined;
+    },
+  };
+}
+
+function postgresJsExecutor(database: PostgresJsDatabase): SqlExecutor {
+  return {
+    async queryText(statement, parameters) {
+      const rows = await database.unsafe(statement, [...parameters]).values();
       return rows[0]?.[0] as string | undefined;
     },
   };
@@ -34,27 +76,4 @@ function prismaExecutor(database: PrismaDatabase): SqlExecutor {
       return Object.values(row)[0];
     },
   };
-}
-
-interface Diagnostics {
-  code?: string | undefined;
-  message?: string | undefined;
-}
-
-interface DriverError extends Diagnostics {
-  meta?: Diagnostics & { driverAdapterError?: { cause?: { originalCode?: string; originalMessage?: string } } };
-}
-
-const PRISMA_RAW_QUERY_FAILED = "P2010";
-
-/** The database's own code and message in a driver's error. */
-export function diagnosticsOf(error: unknown): Diagnostics & { isOtherProduct?: boolean } {
-  const { code, message, meta }: DriverError = Object(error);
-  if (code !== PRISMA_RAW_QUERY_FAILED) {
-    return { code, message };
-  }
-  const { originalCode = meta?.code, originalMessage = meta?.message } = meta?.driverAdapterError?.cause ?? {};
-  // MySQL, SQLite and SQL Server report their own error numbers in place of an SQLSTATE.
-  const isOtherProduct = /^(\d{1,4}|SQLITE_\w+)$/.test(originalCode ?? "");
-  return { code: originalCode, message: originalMessage, isOtherProduct };
 }

@@ -1,6 +1,7 @@
 import { LeaseLost } from "../errors.js";
 import type { LeaseRenewer } from "../lease/renewer.js";
 import { invalid } from "../util/invalid-argument.js";
+import { driverOf } from "./drivers.js";
 import { olderServer, SCHEMA_VERSION, Sql, wholeMilliseconds } from "./sql.js";
 import type { Database, TransactionOptions } from "./types.js";
 
@@ -29,7 +30,9 @@ export async function fence(
     }
   }
   const knownLoss = () => locks.map(({ renewer }) => renewer.whyNotHeld()).find(Boolean);
-  const sql = new Sql(transaction, { CL012: (message) => new LeaseLost(knownLoss()?.reason ?? "TAKEN_OVER", message) });
+  const sql = new Sql(driverOf(transaction).executor, {
+    CL012: (message) => new LeaseLost(knownLoss()?.reason ?? "TAKEN_OVER", message),
+  });
   await sql.execute("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE");
   for (const { tenant, resource, fencingToken, renewer } of locks) {
     const holder = {

@@ -1,9 +1,8 @@
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { ClaimlockError } from "../errors.js";
-import { diagnosticsOf, pgExecutor } from "./drivers.js";
-import type { Database, PgDatabase, SqlExecutor } from "./types.js";
-
-const IN_FAILED_TRANSACTION = "25P02";
+import { diagnosticsOf, IN_FAILED_TRANSACTION } from "./diagnostics.js";
+import { type Driver, pgExecutor } from "./drivers.js";
+import type { PgDatabase, SqlExecutor } from "./types.js";
 
 type Query = (...args: unknown[]) => unknown;
 
@@ -19,12 +18,18 @@ const current = new AsyncLocalStorage<ReadonlyMap<QueryGuard, Step>>();
 const guards = new WeakMap<Query, QueryGuard>();
 
 /** Runs all statements of a `once`. On a node-postgres client, they are refused after the transaction has ended. */
-export function inTransaction<T>(database: Database, step: Step, statements: () => Promise<T>): Promise<T> {
-  if (!("escapeLiteral" in database && "query" in database)) {
+export function inTransaction<T>({ handle }: Driver, step: Step, statements: () => Promise<T>): Promise<T> {
+  if (!("escapeLiteral" in handle && "query" in handle)) {
     return statements();
   }
-  const guard = guards.get(Object.getOwnPropertyDescriptor(database, "query")?.value) ?? new QueryGuard(database);
+  const guard =
+    guards.get(Object.getOwnPropertyDescriptor(handle, "query")?.value) ?? new QueryGuard(handle as PgDatabase);
   return guard.run(step, statements);
+}
+
+/** Starts background work whose statements belong to no `once`, even if a callback started it. */
+export function outsideSteps<T>(work: () => T): T {
+  return current.run(new Map(), work);
 }
 
 /**

@@ -6,6 +6,8 @@ export interface StoredResult {
   readonly types: string | null;
 }
 
+export type Replay = { action: "replay" } & StoredResult;
+
 const EXTENDED = "js:extended";
 const UNDEFINED = "js:undefined";
 

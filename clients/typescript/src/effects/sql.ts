@@ -1,20 +1,23 @@
 /** The statements and errors of the protocol in tests/effects/README.md. */
 import { ClaimlockError } from "../errors.js";
 import { toWire } from "../util/time.js";
-import { diagnosticsOf, executorOf } from "./drivers.js";
-import type { Database, SqlExecutor } from "./types.js";
+import { diagnosticsOf } from "./diagnostics.js";
+import type { SqlExecutor } from "./types.js";
 
 export const SCHEMA_VERSION = 1;
 
 /** Gives the errors for the SQLSTATEs that only some callers expect. */
 type Refusals = Readonly<Record<string, (message: string) => Error>>;
 
+/** Calls an SQL function with a step as its first parameter. */
+export type StepCall = <Reply>(connection: SqlExecutor, name: string, ...parameters: string[]) => Promise<Reply>;
+
 export class Sql {
   readonly #executor: SqlExecutor;
   readonly #refusals: Refusals;
 
-  constructor(database: Database, refusals: Refusals) {
-    this.#executor = executorOf(database);
+  constructor(executor: SqlExecutor, refusals: Refusals) {
+    this.#executor = executor;
     this.#refusals = refusals;
   }
 
@@ -36,7 +39,7 @@ export class Sql {
     const reply = JSON.parse(text);
     const notice = reply.error ?? reply.warning;
     if (notice) {
-      process.emitWarning(notice, "ClaimlockWarning");
+      warn(notice);
     }
     return reply;
   }
@@ -60,6 +63,11 @@ export class Sql {
         return this.#refusals[code]?.(message) ?? cause;
     }
   }
+}
+
+export function warn(message: string, cause?: unknown): void {
+  const detail = cause instanceof Error ? `${cause.name}: ${cause.message}` : undefined;
+  process.emitWarning(message, { type: "ClaimlockWarning", detail });
 }
 
 /** Validates an optional duration and rounds it up. */

@@ -1,14 +1,26 @@
 import { randomUUID } from "node:crypto";
-import { CallPending, InFlight, Mismatch } from "../errors.js";
+import { CallPending, ClaimlockError, InFlight, Mismatch } from "../errors.js";
 import { hashParts } from "../idempotency/downstream-key.js";
 import { effectOfFailure } from "../idempotency/effect.js";
 import type { LeaseRenewer } from "../lease/renewer.js";
 import { checkWork } from "../util/check-work.js";
 import { invalid } from "../util/invalid-argument.js";
+import { diagnosticsOf } from "./diagnostics.js";
+import { driverOf } from "./drivers.js";
+import { Invocation } from "./invocation.js";
+import type { LateWrites } from "./late-writes.js";
 import { inTransaction } from "./pg-guard.js";
-import { decode, encode, type StoredResult } from "./result.js";
-import { olderServer, SCHEMA_VERSION, Sql, wholeMilliseconds } from "./sql.js";
-import { type Database, type ExternalCall, NOT_FOUND, type Steps, type TransactionOptions } from "./types.js";
+import { sourceOf } from "./pools.js";
+import { decode, encode, type Replay } from "./result.js";
+import { olderServer, SCHEMA_VERSION, Sql, type StepCall, warn, wholeMilliseconds } from "./sql.js";
+import {
+  type Database,
+  type ExternalCall,
+  NOT_FOUND,
+  type SqlExecutor,
+  type Steps,
+  type TransactionOptions,
+} from "./types.js";
 
 const RETRY = { retryAfter: 1000, leaseLeft: 0 };
 
@@ -19,6 +31,7 @@ export interface ClaimGrant {
   readonly requestDigest: Uint8Array | undefined;
   readonly retention: number;
   readonly renewer: LeaseRenewer;
+  readonly lateWrites: LateWrites;
   onPending(error: CallPending): void;
 }
 
@@ -35,11 +48,6 @@ interface Step {
   readonly retries: readonly Step[];
   failure?: { readonly error: unknown };
 }
-
-/** Calls an SQL function with a step as its first parameter. */
-type StepCall = <Reply>(name: string, ...parameters: string[]) => Promise<Reply>;
-type Replay = { action: "replay" } & StoredResult;
-type Intent = Replay | { action: "run"; tries: number } | { action: "recover"; tries: number; may_rerun: boolean };
 
 /** Runs the steps of one grant, and tracks those whose outcome it does not know. */
 export class StepRunner implements Steps {
@@ -87,11 +95,12 @@ export class StepRunner implements Steps {
     return this.#track(name, async (step) => {
       checkWork(work);
       const idleTimeout = wholeMilliseconds(options.idleTimeout, "idleTimeout");
-      const sql = this.#bind(transaction, name, { idle_timeout_ms: idleTimeout });
-      const isOpen = async (connection: Database) =>
-        (await this.#bind(connection, name, {})<{ is_open: boolean }>("claimlock_is_open")).is_open;
-      return inTransaction(transaction, { reference: this.reference(name), isOpen }, async () => {
-        const begun = await sql<Replay | { action: "run" }>("claimlock_begin");
+      const sql = this.#bind(name, { idle_timeout_ms: idleTimeout });
+      const driver = driverOf(transaction);
+      const isOpen = async (connection: SqlExecutor) =>
+        (await sql<{ is_open: boolean }>(connection, "claimlock_is_open")).is_open;
+      return inTransaction(driver, { reference: this.reference(name), isOpen }, async () => {
+        const begun = await sql<Replay | { action: "run" }>(driver.executor, "claimlock_begin");
         if (begun.action !== "run") {
           return decode<T>(begun);
         }
@@ -99,7 +108,7 @@ export class StepRunner implements Steps {
         this.#hasRunCallback = true;
         this.#resolve(step);
         const { result, types, decoded } = await encode<T>(await work(transaction));
-        await sql("claimlock_finish", result, types);
+        await sql(driver.executor, "claimlock_finish", result, types);
         return decoded;
       });
     });
@@ -111,25 +120,41 @@ export class StepRunner implements Steps {
         throw invalid("recover", "pass a function that looks up the reference, and returns its result or NOT_FOUND");
       }
       checkWork(call.run);
-      const sql = this.#bind(database, name, { rerun_after_ms: wholeMilliseconds(call.rerunAfter, "rerunAfter") });
-      let intent = await sql<Intent>("claimlock_intend", "0");
+      const invocation = this.#invocation(database, name, call);
+      let intent = await invocation.intend(0);
       if (intent.action === "recover") {
         const found = await this.#recover(step, call);
         if (found !== NOT_FOUND) {
-          return this.#record(step, sql, "0", found as T);
+          return this.#record(step, invocation, 0, found as T);
         }
         if (intent.may_rerun) {
-          intent = await sql<Intent>("claimlock_intend", String(intent.tries));
+          intent = await invocation.intend(intent.tries);
         }
       }
       switch (intent.action) {
         case "replay":
           return decode<T>(intent);
         case "run":
-          return this.#run(step, sql, String(intent.tries), call);
+          return this.#run(step, invocation, intent.tries, call);
         default:
           throw this.#pending(step);
       }
+    });
+  }
+
+  #invocation(database: Database, name: string, { rerunAfter, starvationTimeout }: ExternalCall<unknown>): Invocation {
+    if (starvationTimeout !== undefined && !(typeof starvationTimeout === "number" && starvationTimeout > 0)) {
+      throw invalid("starvationTimeout", `expected a positive number of milliseconds, got ${starvationTimeout}`);
+    }
+    const id = randomUUID();
+    return new Invocation({
+      id,
+      reference: this.reference(name),
+      sql: this.#bind(name, { invocation: id, rerun_after_ms: wholeMilliseconds(rerunAfter, "rerunAfter") }),
+      source: sourceOf(driverOf(database)),
+      starvationTimeout,
+      lateWrites: this.#grant.lateWrites,
+      checkLease: () => this.#checkLease(),
     });
   }
 
@@ -146,15 +171,7 @@ export class StepRunner implements Steps {
     }
   }
 
-  async #run<T>(step: Step, sql: StepCall, tries: string, call: ExternalCall<T>): Promise<T> {
-    try {
-      await sql("claimlock_confirm", tries);
-      this.#checkLease();
-    } catch (error) {
-      // If this fails too, the next attempt finds a pending call.
-      await sql("claimlock_unsent", tries).catch(() => {});
-      throw error;
-    }
+  async #run<T>(step: Step, invocation: Invocation, tries: number, call: ExternalCall<T>): Promise<T> {
     this.#hasRunCallback = true;
     const effectOf = effectOfFailure();
     let value: T;
@@ -164,19 +181,22 @@ export class StepRunner implements Steps {
       if (effectOf(error) !== "none") {
         throw this.#pending(step, error);
       }
-      await sql("claimlock_unsent", tries).catch((failure) => Promise.reject(this.#pending(step, failure)));
+      await invocation.markUnsent(tries).catch((failure) => Promise.reject(this.#pending(step, failure)));
       this.#resolve(step);
       throw error;
     }
-    return this.#record(step, sql, tries, value);
+    return this.#record(step, invocation, tries, value);
   }
 
-  async #record<T>(step: Step, sql: StepCall, tries: string, value: T): Promise<T> {
+  async #record<T>(step: Step, invocation: Invocation, tries: number, value: T): Promise<T> {
+    const { result, types } = await encode(value).catch((error) =>
+      Promise.reject(this.#unstorable(step, value, error)),
+    );
     try {
-      const { result, types } = await encode(value);
-      return decode<T>(await sql<StoredResult>("claimlock_record", tries, result, types));
+      return decode<T>(await invocation.record(tries, result, types));
     } catch (error) {
-      throw this.#pending(step, error);
+      // The database enforces the size limit.
+      throw diagnosticsOf(error).code === "CL011" ? this.#unstorable(step, value, error) : this.#pending(step, error);
     }
   }
 
@@ -203,7 +223,7 @@ export class StepRunner implements Steps {
     }
   }
 
-  #bind(database: Database, name: string, options: object): StepCall {
+  #bind(name: string, options: object): StepCall {
     const { scope, key, identity = [], requestDigest = [], retention, renewer } = this.#grant;
     const step = JSON.stringify({
       version: SCHEMA_VERSION,
@@ -218,8 +238,9 @@ export class StepRunner implements Steps {
       retention_ms: Math.ceil(retention),
       ...options,
     });
-    const sql = new Sql(database, { CL010: () => new Mismatch(key, ""), "55P03": () => this.#inFlight() });
-    return (sqlFunction, ...parameters) => sql.call(sqlFunction, step, ...parameters);
+    const refusals = { CL010: () => new Mismatch(key, ""), "55P03": () => this.#inFlight() };
+    return (connection, sqlFunction, ...parameters) =>
+      new Sql(connection, refusals).call(sqlFunction, step, ...parameters);
   }
 
   #checkLease(): void {
@@ -234,10 +255,19 @@ export class StepRunner implements Steps {
     return Object.assign(new InFlight(this.#grant.key, RETRY), { nothingHappened: false });
   }
 
+  #unstorable({ name }: Step, value: unknown, cause: unknown): ClaimlockError {
+    const call = `call ${JSON.stringify(name)} with reference ${this.reference(name)}`;
+    const type = Object(value).constructor?.name ?? typeof value;
+    const message =
+      `${call} has happened, but its result of type ${type} cannot be stored (${Object(cause).message}). ` +
+      "Make run and recover return an ID, and then retry with the same key";
+    warn(message);
+    return new ClaimlockError("INVALID", message, { cause });
+  }
+
   #pending({ name }: Step, cause?: unknown): CallPending {
     const error = new CallPending(name, this.reference(name), { cause });
-    const detail = cause instanceof Error ? `${cause.name}: ${cause.message}` : undefined;
-    process.emitWarning(error.message, { type: "ClaimlockWarning", detail });
+    warn(error.message, cause);
     this.#grant.onPending(error);
     return error;
   }

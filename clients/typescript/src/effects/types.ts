@@ -1,8 +1,8 @@
-/** Adapts a PostgreSQL driver. node-postgres and Prisma need no adapter. */
+/** Adapts a PostgreSQL driver. node-postgres, postgres.js, Drizzle and Prisma need no adapter. */
 export interface SqlExecutor {
   /**
    * Runs one statement with text parameters (`$1`, …), and returns its only value, if any. It must read the reply to
-   * its end, and must not retry. A database error must have its SQLSTATE in `code`.
+   * its end, and must not retry. A database error, or one that it wraps, must have its SQLSTATE in `code`.
    */
   queryText(statement: string, parameters: readonly string[]): Promise<string | undefined>;
 }
@@ -17,8 +17,19 @@ export interface PrismaDatabase {
   $queryRawUnsafe(statement: string, ...parameters: string[]): PromiseLike<unknown>;
 }
 
+/** The `sql` of postgres.js, or that of one of its transactions. */
+export interface PostgresJsDatabase {
+  readonly typed: unknown;
+  unsafe(statement: string, parameters: string[]): { values(): PromiseLike<unknown[][]> };
+}
+
+/** A Drizzle database or transaction, on node-postgres or postgres.js. */
+export interface DrizzleDatabase {
+  readonly _: { readonly session: object };
+}
+
 /** A connection, transaction or pool of the database to which `claimlock schema` was applied. */
-export type Database = SqlExecutor | PgDatabase | PrismaDatabase;
+export type Database = SqlExecutor | PgDatabase | PostgresJsDatabase | DrizzleDatabase | PrismaDatabase;
 
 /** Returned by {@link ExternalCall.recover} if the provider does not know the reference. */
 export const NOT_FOUND: unique symbol = Symbol.for("claimlock.notFound");
@@ -47,11 +58,18 @@ export interface ExternalCall<T> {
    * the lease. Default: never.
    */
   rerunAfter?: number | undefined;
+  /**
+   * Fails before the call if the pool hands out no connection and receives none back for so many milliseconds. Default:
+   * the `connectionTimeoutMillis` of a node-postgres pool, or 10 s. For Prisma and an {@link SqlExecutor}, whose queues
+   * the client cannot see, the default is their own limit, if any.
+   */
+  starvationTimeout?: number | undefined;
 }
 
 /**
- * The steps of a claim. Each needs its own name, and has a result of at most 64 KiB. While a step's outcome is unknown,
- * the claim cannot be completed, even if the step's error is caught. Requires server version 0.4.0.
+ * The steps of a claim. Each needs its own name, which must be the same on every try, and has a result of at most
+ * 64 KiB. While a step's outcome is unknown, the claim cannot be completed, even if the step's error is caught. Requires
+ * server version 0.4.0.
  */
 export interface Steps {
   /** The ID to send to a provider: 32 hex digits, the same for every attempt at this key, in every client. */
@@ -73,8 +91,11 @@ export interface Steps {
   /**
    * Starts an external call at most once. Later attempts receive its result, or look it up with `recover`.
    *
-   * @param database - A pool, or a connection that is not in a transaction.
-   * @throws CallPending if the call's outcome is unknown. Otherwise it throws like {@link once}.
+   * @param database - A small pool that only `callOnce` uses, or a connection that is not in a transaction.
+   * @throws CallPending if the call's outcome is unknown.
+   * @throws ClaimlockError of kind `UNAVAILABLE` and reason `POOL_STARVATION` after `starvationTimeout`.
+   * @throws ClaimlockError of kind `INVALID` if the call has happened, but its result cannot be stored.
+   * @throws the errors of {@link once}.
    */
   callOnce<T>(database: Database, name: string, call: ExternalCall<T>): Promise<T>;
 }

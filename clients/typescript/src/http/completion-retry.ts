@@ -1,10 +1,7 @@
 import { ClaimlockError, LeaseLost } from "../errors.js";
 import type { Claim, CompleteOptions, StoredResponse } from "../types.js";
+import { backoff, RETRY_TIMEOUT } from "../util/late-retries.js";
 
-const INITIAL_BACKOFF = 250;
-const MAX_BACKOFF = 5_000;
-/** After this, the lease is left to expire and `onLeaseOver` applies. */
-const RETRY_TIMEOUT = 10 * 60_000;
 /** Memory limit for pending responses. Beyond it, claims are completed without a response. */
 const MAX_PENDING_BYTES = 64 * 1024 * 1024;
 
@@ -20,9 +17,10 @@ export async function completeLater(
   const size = stored?.body.length ?? 0;
   pendingBytes += size;
   try {
+    // After this, the lease is left to expire and `onLeaseOver` applies.
     const until = performance.now() + RETRY_TIMEOUT;
-    for (let backoff = INITIAL_BACKOFF; performance.now() < until; backoff = Math.min(backoff * 2, MAX_BACKOFF)) {
-      await sleep(backoff * (0.5 + Math.random() / 2));
+    for (let retries = 0; performance.now() < until; retries++) {
+      await sleep(backoff(retries));
       try {
         await claim.complete(stored, stored === undefined ? {} : options);
         return;

@@ -304,6 +304,7 @@ export class HeldClaim implements Claim {
       requestDigest: this.#granted.requestDigest,
       retention: this.#retention,
       renewer: this.#lease.renewer,
+      lateWrites: this.#context.lateWrites,
       onPending: (error) => this.onPending?.(error),
     });
     return this.#runner;

@@ -100,7 +100,7 @@ export class DeadlineTimer {
 }
 
 /** Sleeps, or rejects with `Cancelled` when the signal aborts. */
-export async function sleep(milliseconds: number, signal?: Signal): Promise<void> {
+export async function sleep(milliseconds: number, signal?: Signal, options = { keepsAlive: true }): Promise<void> {
   throwIfAborted(signal);
   const until = now() + milliseconds;
   await new Promise<void>((resolve, reject) => {
@@ -110,7 +110,7 @@ export async function sleep(milliseconds: number, signal?: Signal): Promise<void
       settle();
     };
     const unlisten = onAbort(signal, () => end(() => reject(new Cancelled(signal?.reason))));
-    const timer = new DeadlineTimer({ keepsAlive: true }, () => end(resolve));
+    const timer = new DeadlineTimer(options, () => end(resolve));
     timer.set(until);
   });
 }

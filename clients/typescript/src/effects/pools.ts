@@ -1,0 +1,183 @@
+/** Obtains connections for `callOnce`, and detects pool starvation. */
+import { ClaimlockError } from "../errors.js";
+import { now, withTimeout } from "../util/time.js";
+import { isPoolTimeout, PG_POOL_TIMEOUT } from "./diagnostics.js";
+import { type Driver, has, pgExecutor } from "./drivers.js";
+import type { PgDatabase, SqlExecutor } from "./types.js";
+
+export const NO_LIMIT = Number.POSITIVE_INFINITY;
+const DEFAULT_TIMEOUT = 10_000;
+const ADVICE =
+  "Handlers may each hold one connection while they wait for another: give callOnce a small pool of its own";
+
+export interface ConnectionSource {
+  /** Whether a statement sent now may have to wait for a pool. */
+  readonly mayQueue: boolean;
+  /** Whether the client may use it after `callOnce` has ended. */
+  readonly isPool: boolean;
+  /** Runs statements on a connection. Fails without running them if the pool is starved for `timeout`. */
+  use<T>(timeout: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T>;
+}
+
+const pools = new WeakMap<object, ConnectionSource>();
+
+export function sourceOf({ kind, handle, executor, isConnection }: Driver): ConnectionSource {
+  if (isConnection) {
+    return { mayQueue: false, isPool: false, use: (_, statements) => statements(executor) };
+  }
+  let pool = pools.get(handle);
+  if (pool === undefined) {
+    pool =
+      kind === "node-postgres" && has(handle, "connect") && has(handle, "on")
+        ? new PgPool(handle as PgPoolHandle)
+        : // A default limit could refuse a working program, whose queue moves without this client seeing it.
+          new OpaquePool(executor, kind === "postgres.js" ? DEFAULT_TIMEOUT : NO_LIMIT);
+    pools.set(handle, pool);
+  }
+  return pool;
+}
+
+type PooledClient = PgDatabase & {
+  on(event: "error", listener: () => void): void;
+  off(event: "error", listener: () => void): void;
+  release(destroy?: boolean): void;
+};
+
+interface PgPoolHandle {
+  readonly totalCount: number;
+  readonly idleCount: number;
+  readonly waitingCount: number;
+  readonly options?: { readonly max?: number; readonly connectionTimeoutMillis?: number };
+  connect(): Promise<PooledClient>;
+  on(event: "acquire" | "release", listener: () => void): void;
+}
+
+class PgPool implements ConnectionSource {
+  readonly isPool = true;
+  readonly #pool: PgPoolHandle;
+  #lastProgress = 0;
+
+  constructor(pool: PgPoolHandle) {
+    this.#pool = pool;
+    for (const event of ["acquire", "release"] as const) {
+      pool.on(event, () => {
+        this.#lastProgress = now();
+      });
+    }
+  }
+
+  get mayQueue(): boolean {
+    const { totalCount, idleCount, waitingCount, options } = this.#pool;
+    return totalCount - idleCount + waitingCount >= (options?.max ?? 0);
+  }
+
+  async use<T>(timeout: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T> {
+    const client = await this.#connect(timeout ?? (this.#pool.options?.connectionTimeoutMillis || DEFAULT_TIMEOUT));
+    const executor = pgExecutor(client);
+    // Like `pool.query`, discards the connection after any error. An error event without a listener ends the process.
+    let hasFailed = false;
+    const onError = () => {
+      hasFailed = true;
+    };
+    client.on("error", onError);
+    try {
+      return await statements({
+        queryText: (...statement) =>
+          executor.queryText(...statement).catch((error: unknown) => {
+            onError();
+            throw error;
+          }),
+      });
+    } finally {
+      client.off("error", onError);
+      client.release(hasFailed);
+    }
+  }
+
+  async #connect(timeout: number): Promise<PooledClient> {
+    let isWanted = true;
+    const request = requeueing(
+      () => this.#pool.connect(),
+      () => isWanted,
+    );
+    try {
+      // Without a queue, the pool is opening a connection for this request.
+      return await unlessStarved(request, timeout, () => (this.#pool.waitingCount > 0 ? this.#lastProgress : now()));
+    } catch (error) {
+      isWanted = false;
+      request.then((late) => late.release()).catch(() => {});
+      throw error;
+    }
+  }
+}
+
+/** A pool that takes a connection for each statement. Its only visible progress is that of this client's statements. */
+class OpaquePool implements ConnectionSource {
+  readonly mayQueue = true;
+  readonly isPool = true;
+  readonly #executor: SqlExecutor;
+  readonly #defaultTimeout: number;
+  #lastProgress = 0;
+
+  constructor(executor: SqlExecutor, defaultTimeout: number) {
+    this.#executor = executor;
+    this.#defaultTimeout = defaultTimeout;
+  }
+
+  async use<T>(given: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T> {
+    const timeout = given ?? this.#defaultTimeout;
+    if (timeout !== NO_LIMIT) {
+      // A queued statement cannot be taken back, so one without effect waits in place of the intent.
+      const probe = this.#query("SELECT ''", []).then(() => true as const);
+      await unlessStarved(probe, timeout, () => this.#lastProgress);
+    }
+    return statements({ queryText: (...statement) => this.#query(...statement) });
+  }
+
+  async #query(statement: string, parameters: readonly string[]): Promise<string | undefined> {
+    try {
+      const value = await requeueing(
+        () => this.#executor.queryText(statement, parameters),
+        (queuedAt) => this.#lastProgress > queuedAt,
+      );
+      this.#lastProgress = now();
+      return value;
+    } catch (error) {
+      if (isPoolTimeout(error)) {
+        // Callers catch the driver's own type, so it is not wrapped.
+        Reflect.set(Object(error), "message", `${Object(error).message}\nThis may be pool starvation. ${ADVICE}`);
+      }
+      throw error;
+    }
+  }
+}
+
+/** Joins a pool's queue again after the pool's own time limit, for as long as `keepsWaiting` allows. */
+async function requeueing<T>(request: () => Promise<T>, keepsWaiting: (queuedAt: number) => boolean): Promise<T> {
+  for (;;) {
+    const queuedAt = now();
+    try {
+      return await request();
+    } catch (error) {
+      if (!isPoolTimeout(error) || !keepsWaiting(queuedAt)) {
+        throw error;
+      }
+    }
+  }
+}
+
+async function unlessStarved<T extends object | true>(
+  request: Promise<T>,
+  timeout: number,
+  lastProgress: () => number,
+): Promise<T> {
+  for (let left = timeout; left > 0; left = lastProgress() + timeout - now()) {
+    const result = await withTimeout(left, request, { keepsAlive: timeout !== NO_LIMIT });
+    if (result !== undefined) {
+      return result;
+    }
+  }
+  // It contains the message of node-postgres, which is all that a caller can have matched.
+  const message = `pool starvation: ${PG_POOL_TIMEOUT}; the pool made no progress for ${timeout} ms. ${ADVICE}`;
+  throw new ClaimlockError("UNAVAILABLE", message, { reason: "POOL_STARVATION" });
+}
