@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
@@ -18,9 +20,18 @@ from claimlock.http import Event
 from orders_server import serve_asgi
 
 LEASE = 2.0
+STARVATION_TIMEOUT = int(os.environ.get("STARVATION_TIMEOUT_MS", 0)) / 1000 or None
 
 client = AsyncClaimlock()
-pool = AsyncConnectionPool(os.environ["DATABASE_URL"], min_size=1, max_size=20, open=False)
+pool = AsyncConnectionPool(
+    os.environ["DATABASE_URL"],
+    min_size=1,
+    max_size=int(os.environ.get("POOL_SIZE", 20)),
+    # Restarts the reconnection backoff, which would otherwise grow to many seconds.
+    reconnect_timeout=1,
+    reconnect_failed=lambda pool: pool.check(),
+    open=False,
+)
 provider = httpx.AsyncClient(
     base_url=os.environ["PROVIDER_URL"], timeout=None, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0)
 )
@@ -48,7 +59,7 @@ async def place_order(key: str, tx: AsyncConnection) -> dict[str, int]:
     return order
 
 
-async def perform(claim: AsyncHandle, action: str, rerun_after: float | None) -> object:
+async def perform(claim: AsyncHandle, action: str, rerun_after: float | None, held: AsyncExitStack) -> object:
     kind, _, name = action.partition(":")
     key = claim.key
     match kind:
@@ -59,7 +70,9 @@ async def perform(claim: AsyncHandle, action: str, rerun_after: float | None) ->
             return claim.reference(name)
         case "call":
             run, recover = partial(send, key, "charge"), partial(send, key, "find")
-            return await claim.call_once(pool, name, run=run, recover=recover, rerun_after=rerun_after)
+            return await claim.call_once(
+                pool, name, run=run, recover=recover, rerun_after=rerun_after, starvation_timeout=STARVATION_TIMEOUT
+            )
         case "once":
             async with pool.connection() as tx:
                 order = await claim.once(tx, name, partial(place_order, key))
@@ -68,6 +81,9 @@ async def perform(claim: AsyncHandle, action: str, rerun_after: float | None) ->
         case "insert":
             async with pool.connection() as tx:
                 return await insert(tx, key)
+        case "hold":
+            await held.enter_async_context(pool.connection())
+            return None
         case "fence":
             async with client.lock(name, lease=LEASE, cancel_on_loss=False) as lock:
                 await send(key, "locked")
@@ -75,6 +91,11 @@ async def perform(claim: AsyncHandle, action: str, rerun_after: float | None) ->
                     await lock.fence(tx)
                     return await insert(tx, key)
     raise ValueError(f"unknown action {action!r}")
+
+
+async def perform_all(claim: AsyncHandle, actions: list[str], rerun_after: float | None) -> list[object]:
+    async with AsyncExitStack() as held:
+        return [await perform(claim, action, rerun_after, held) for action in actions]
 
 
 async def report_pending(event: Event[Any]) -> None:
@@ -98,8 +119,14 @@ async def checkout(request: Request) -> JSONResponse:
     await pool.open()
     headers, claim = request.headers, request.state.idempotency
     rerun_after = int(headers["X-Rerun-After"]) / 1000 if "X-Rerun-After" in headers else None
+    actions = asyncio.create_task(perform_all(claim, headers["X-Steps"].split(","), rerun_after))
+    if "X-Cancel" in headers:
+        await send(claim.key, "cancel")
+        actions.cancel()
+        await asyncio.gather(actions, return_exceptions=True)
+        return JSONResponse("cancelled", 503)
     try:
-        results = [await perform(claim, action, rerun_after) for action in headers["X-Steps"].split(",")]
+        results = await actions
     except Exception as error:
         if "X-Catch" not in headers:
             raise

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from . import outcome
 from ._core import deferred, election, group, idempotency, steps
+from ._core.call_step import CallStep
 from ._core.cancel_on_loss import CancelOnLoss
 from ._core.client import Core
 from ._core.handles import ClaimCore, HandleRef, LockCore
@@ -411,10 +412,11 @@ class AsyncClaim:
         run: Callable[[str], Awaitable[T]],
         recover: Callable[[str], Awaitable[T | NotFound]],
         rerun_after: Duration | None = None,
+        starvation_timeout: Duration | None = None,
     ) -> T:
         """Starts an external call at most once; see :meth:`claimlock.Claim.call_once`."""
-        step = steps.Step(self._ref, name, is_async=True)
-        return cast(T, await step.call_once(db, run, recover, rerun_after))
+        step = CallStep(self._ref, name, is_async=True)
+        return cast(T, await step.call_once(db, run, recover, rerun_after, starvation_timeout))
 
     async def save_checkpoint(self, data: bytes) -> None:
         """Saves progress for the next attempt; see :meth:`claimlock.Claim.save_checkpoint`."""

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from . import outcome
 from ._core import deferred, election, group, idempotency, steps, transaction
+from ._core.call_step import CallStep
 from ._core.client import Core
+from ._core.coroutines import block
 from ._core.handles import ClaimCore, HandleRef, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
@@ -463,8 +465,10 @@ class Claim:
     def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
         """Commits the writes of ``work(tx)`` at most once per key and name. Every attempt gets the same result.
 
-        ``tx`` is an open PostgreSQL transaction: a psycopg connection, a SQLAlchemy session or connection, Django's
-        ``connection``, or an :class:`Executor`. Commit it after this call returns, and roll it back after an exception.
+        ``tx`` is an open PostgreSQL transaction: a psycopg or asyncpg connection, a SQLAlchemy session or connection,
+        Django's ``connection``, or an :class:`Executor`. Commit it after this call returns, and roll it back after an
+        exception.
+
         The result is stored unencrypted and is limited to 64 KiB, so return an ID.
 
         PostgreSQL ends the transaction if it is idle for ``idle_timeout``. The default is the database's own setting
@@ -478,7 +482,7 @@ class Claim:
                 the result cannot be stored.
         """
         step = steps.Step(self._ref, name, is_async=False)
-        return cast(T, steps.block(step.once(tx, work, idle_timeout)))
+        return cast(T, block(step.once(tx, work, idle_timeout)))
 
     def call_once(
         self,
@@ -488,23 +492,29 @@ class Claim:
         run: Callable[[str], T],
         recover: Callable[[str], T | NotFound],
         rerun_after: Duration | None = None,
+        starvation_timeout: Duration | None = None,
     ) -> T:
         """Starts the external call ``run(reference)`` at most once per key and name, and records its result.
 
         If an earlier attempt left no result, calls ``recover(reference)`` instead, which returns the provider's result
         or :data:`NOT_FOUND`. ``run`` returns a definite decline as a result, and raises :class:`NoEffect` only if it
-        sent nothing. ``db`` is a pool, a SQLAlchemy engine or an autocommit connection for the primary.
+        sent nothing. ``db`` is a small pool or SQLAlchemy engine of its own, or an autocommit connection, for the
+        primary.
+
+        If the pool makes no progress for ``starvation_timeout`` before the call, raises the pool's own timeout error.
+        The default is the pool's time limit, or 10 s if it has none.
 
         With ``rerun_after`` (at least the lease), a call that is still not found after that time runs again. It then
         happens twice if the first was only delayed.
 
         Raises:
             CallPending: the call may have happened. The claim cannot be completed, even if you catch this.
-            UsageError: the schema is missing, ``db`` is in a transaction, or this attempt has already used the name.
+            UsageError: the schema is missing, ``db`` is in a transaction, this attempt has already used the name, or
+                the result cannot be stored. In the last case the call has happened.
             InFlight, Mismatch, LeaseLost: as :meth:`once`.
         """
-        step = steps.Step(self._ref, name, is_async=False)
-        return cast(T, steps.block(step.call_once(db, run, recover, rerun_after)))
+        step = CallStep(self._ref, name, is_async=False)
+        return cast(T, block(step.call_once(db, run, recover, rerun_after, starvation_timeout)))
 
     def save_checkpoint(self, data: bytes) -> None:
         """Saves up to 64 KiB of progress for the next attempt.
@@ -609,7 +619,7 @@ class HeldLock:
             LeaseLost: the lock is lost, or a later holder has used ``fence``. The transaction is aborted.
             UsageError: the schema is missing, ``tx`` is not a transaction, or the lock is SHARED.
         """
-        steps.block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
+        block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
 
     def release(self) -> float:
         """Releases the lock. Returns the seconds for which it stays unavailable because of ``hold_at_least``.
@@ -646,7 +656,7 @@ class Term:
 
     def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects a former leader's transaction; see :meth:`claimlock.HeldLock.fence`."""
-        steps.block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
+        block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
 
 
 class LockGroup(group.GroupHandle):
@@ -659,7 +669,7 @@ class LockGroup(group.GroupHandle):
 
     def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
-        steps.block(steps.fence(self._group.locks, tx, idle_timeout, is_async=False))
+        block(steps.fence(self._group.locks, tx, idle_timeout, is_async=False))
 
     def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""

@@ -32,10 +32,11 @@ NOT_FOUND: Final = NotFound()
 
 
 class Executor(Protocol):
-    """Adapts a PostgreSQL driver other than psycopg 3, SQLAlchemy and Django.
+    """Adapts a PostgreSQL driver other than psycopg 3, asyncpg, SQLAlchemy and Django.
 
     For ``once`` and ``fence``, it must use the application's open transaction, and never begin or commit one. For
-    ``call_once``, it must commit each statement.
+    ``call_once``, it must commit each statement. After a failure, the client retries statements on it in the
+    background, from another thread or task, so it should use a pool.
     """
 
     def query_text(self, statement: str, parameters: Sequence[str], /) -> str | None:

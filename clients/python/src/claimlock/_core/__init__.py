@@ -17,9 +17,12 @@ It runs on an asyncio loop in a background thread. Modules, lowest layer first:
 ``step_log``                  unresolved steps, which prevent completion
 ``handles``                   held claims and locks
 ``completion_retry``          background retries of Complete
+``coroutines``, ``pools``     a step's tasks and threads, and its wait for a database connection
+``drivers``, ``database``     the application's database, and the guards of its transactions
+``late_writes``               background retries of a call's result or withdrawal
 ``connection``, ``client``    per-process state and the entry points of both clients
 ``idempotency``               result storage and replay for ``idempotent``
-``drivers``, ``steps``        ``once``, ``call_once`` and ``fence``, which run on the caller's thread
+``steps``, ``call_step``      ``once``, ``fence`` and ``call_once``, which run on the caller's thread
 ``cancel_on_loss``            task cancellation when a lock is lost
 ``election``, ``group``       leader election, and locks on several resources
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from ..errors import CallFailed, LeaseLost
@@ -15,17 +16,25 @@ if TYPE_CHECKING:
 _log = logging.getLogger("claimlock")
 
 # In seconds.
-_GIVE_UP_AFTER = 600.0
+GIVE_UP_AFTER = 600.0
 _INITIAL_BACKOFF = 0.25
 _MAX_BACKOFF = 10.0
 _MAX_BACKOFF_ON_CLOSE = 1.0
 
 
+def backoff(longest: float) -> Iterator[float]:
+    """The pauses between tries, in seconds: exponential, with jitter."""
+    pause = min(_INITIAL_BACKOFF, longest)
+    while True:
+        yield pause * random.uniform(0.5, 1.0)
+        pause = min(2 * pause, longest)
+
+
 async def store(claim: ClaimCore, max_backoff: float = _MAX_BACKOFF) -> None:
     """Retries Complete for up to ten minutes, until it succeeds or the claim is lost. Renewals continue."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + _GIVE_UP_AFTER
-    backoff = min(_INITIAL_BACKOFF, max_backoff)
+    deadline = loop.time() + GIVE_UP_AFTER
+    pauses = backoff(max_backoff)
     while loop.time() < deadline:
         try:
             return await claim.store()
@@ -33,8 +42,7 @@ async def store(claim: ClaimCore, max_backoff: float = _MAX_BACKOFF) -> None:
             return _log.warning("the result of %s could not be stored: %s", claim.what, lost)
         except CallFailed as failed:
             _log.debug("the result of %s could not be stored yet: %s", claim.what, failed)
-        await asyncio.sleep(backoff * random.uniform(0.5, 1.0))
-        backoff = min(2 * backoff, max_backoff)
+        await asyncio.sleep(next(pauses))
     _log.error("the result of %s could not be stored for ten minutes", claim.what)
     # Let the lease expire, so that on_lease_over applies.
     claim.leave()

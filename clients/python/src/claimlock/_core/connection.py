@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..errors import CallFailed
-from . import call, runtime
+from . import call, late_writes, runtime
 from .keep_alive import KeepAlive
 from .loss import CLOSED
 from .pipeline import Pipeline
@@ -126,10 +126,14 @@ class Connection:
         for held in running:
             if not held.is_running:
                 held.release_in_background()
+        if late_writes.of_client(self):
+            self.complete_on_close(late_writes.wait_for(self))
         if self._background:
             await asyncio.wait(set(self._background), timeout=deadline - clock())
         if self._final_completions and timeout is None:
             await asyncio.wait(self._final_completions, timeout=runtime.COMPLETION_TIMEOUT - runtime.CLOSE_TIMEOUT)
+        for write in late_writes.of_client(self):
+            write.give_up("the client closed")
         for task in list(self._background):
             task.cancel()
         if self._keep_alive is not None:

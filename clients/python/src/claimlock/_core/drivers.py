@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,7 +11,10 @@ from typing import Any
 
 from ..errors import UsageError
 from . import deferred
+from .asyncpg_guard import AsyncpgGuard, ExecutorGuard
+from .pools import AsyncpgPool, Pool, PsycopgPool, SqlalchemyPool
 from .rollback_guard import PsycopgGuard, RollbackGuard, SqlalchemyGuard
+from .routing_guard import DjangoGuard, SessionGuard
 
 
 @dataclass(frozen=True)
@@ -18,8 +22,10 @@ class Driver:
     query: Callable[[Any, str, Sequence[str]], Any]
     guard: Callable[[Any], Any] = RollbackGuard
     is_async: bool = False
-    is_pool: bool = False
-    """Whether each statement gets its own transaction. ``fence``'s SQL cannot detect that."""
+    pool: type[Pool] | None = None
+    """If set, ``query`` takes one of the pool's connections, and commits. ``fence``'s SQL cannot detect that."""
+    spare: Callable[[Any], object] | None = None
+    """Returns a database for late writes. A single connection has none, because it belongs to the handler."""
     is_session: bool = False
     """Whether writes are buffered until ``flush()``."""
 
@@ -31,30 +37,49 @@ def find(db: object, *, is_async: bool, needs_transaction: bool) -> Driver:
     if driver is None:
         raise UsageError(
             f"{cls.__module__}.{cls.__name__} is not a supported PostgreSQL connection: pass one from psycopg 3, "
-            "SQLAlchemy or Django, or implement claimlock.Executor"
+            "asyncpg, SQLAlchemy or Django, or implement claimlock.Executor"
         )
     if driver.is_async != is_async:
         kind, switch = ("asynchronous", "as_async") if driver.is_async else ("blocking", "as_sync")
         raise UsageError(f"{cls.__name__} needs the {kind} API: use {switch}() on the client or the request's handle")
-    if driver.is_pool and needs_transaction:
+    if driver.pool and needs_transaction:
         raise UsageError(f"once and fence need an open transaction, but {cls.__name__} is a pool")
     return driver
 
 
 def diagnose(error: BaseException) -> tuple[str, str]:
-    """The SQLSTATE, or empty, and the database's message. SQLAlchemy and Django wrap the driver's error."""
-    for each in (error.__cause__, error):
+    """The SQLSTATE, or empty, and the database's message. SQLAlchemy, Django and executors wrap the driver's error."""
+    chain = [error]
+    while (cause := chain[-1].__cause__) is not None and cause not in chain:
+        chain.append(cause)
+    for each in reversed(chain):
         if state := getattr(each, "sqlstate", None) or getattr(each, "pgcode", None):
             return state, str(each).partition("\n")[0]
     return "", ""
 
 
+def sqlstate(error: BaseException) -> str:
+    return diagnose(error)[0]
+
+
+def is_database_error(error: Exception) -> bool:
+    """False for an exception that a signal handler raised during a statement, such as Celery's soft time limit."""
+    is_drivers = type(error).__module__.startswith(("psycopg", "asyncpg", "sqlalchemy"))
+    return is_drivers or bool(sqlstate(error)) or isinstance(error, OSError | asyncio.TimeoutError)
+
+
 @lru_cache(maxsize=64)
 def _driver_of(cls: type) -> Driver | None:
     if query := getattr(cls, "query_text", None):
-        return Driver(lambda db, *args: db.query_text(*args), is_async=deferred.is_async(query))
+        is_async = deferred.is_async(query)
+        guard = ExecutorGuard if is_async else RollbackGuard
+        return Driver(lambda db, *args: db.query_text(*args), guard, is_async=is_async, spare=_itself)
     names = (f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
     return next((_DRIVERS[name] for name in names if name in _DRIVERS), None)
+
+
+def _itself(db: object) -> object:
+    return db
 
 
 @cache
@@ -91,14 +116,20 @@ async def _psycopg_async(db: Any, statement: str, parameters: Sequence[str]) -> 
     return await cursor.fetchone() if parameters else None
 
 
-def _psycopg_pool(pool: Any, statement: str, parameters: Sequence[str]) -> Any:
-    with pool.connection() as connection:
+def _psycopg_pooled(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    # This commits or rolls back, and leaves a pool's connection open.
+    with connection:
         return _psycopg(connection, statement, parameters)
 
 
-async def _psycopg_pool_async(pool: Any, statement: str, parameters: Sequence[str]) -> Any:
-    async with pool.connection() as connection:
+async def _psycopg_pooled_async(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    async with connection:
         return await _psycopg_async(connection, statement, parameters)
+
+
+async def _asyncpg(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    rows = await connection.fetch(statement, *parameters)
+    return rows[0][0] if parameters else None
 
 
 def _sqlalchemy(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
@@ -122,14 +153,13 @@ async def _session_async(session: Any, statement: str, parameters: Sequence[str]
     return await _sqlalchemy_async(await session.connection(), statement, parameters)
 
 
-def _engine(engine: Any, statement: str, parameters: Sequence[str]) -> Any:
-    with engine.begin() as connection:
+def _sqlalchemy_pooled(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    with connection.begin():
         return _sqlalchemy(connection, statement, parameters)
 
 
-async def _engine_async(engine: Any, statement: str, parameters: Sequence[str]) -> Any:
-    async with engine.begin() as connection:
-        return await _sqlalchemy_async(connection, statement, parameters)
+async def _sqlalchemy_pooled_async(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    return await connection.run_sync(_sqlalchemy_pooled, statement, parameters)
 
 
 def _django(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
@@ -139,21 +169,39 @@ def _django(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
         return cursor.fetchone()[0] if parameters else None
 
 
+class _DjangoSpare:
+    """Opens a connection with the same settings for each late write, because Django has no pool to pass."""
+
+    def __init__(self, connection: Any) -> None:
+        self._copy = connection.copy
+
+    def query_text(self, statement: str, parameters: Sequence[str]) -> Any:
+        connection = self._copy()
+        try:
+            connection.set_autocommit(True)
+            return _django(connection, statement, parameters)
+        finally:
+            connection.close()
+
+
 _DRIVERS = {
     "psycopg.Connection": Driver(_psycopg, PsycopgGuard),
     "psycopg.Cursor": Driver(_psycopg, PsycopgGuard),
     "psycopg.AsyncConnection": Driver(_psycopg_async, PsycopgGuard, is_async=True),
     "psycopg.AsyncCursor": Driver(_psycopg_async, PsycopgGuard, is_async=True),
-    "psycopg_pool.ConnectionPool": Driver(_psycopg_pool, is_pool=True),
-    "psycopg_pool.AsyncConnectionPool": Driver(_psycopg_pool_async, is_async=True, is_pool=True),
+    "psycopg_pool.ConnectionPool": Driver(_psycopg_pooled, pool=PsycopgPool, spare=_itself),
+    "psycopg_pool.AsyncConnectionPool": Driver(_psycopg_pooled_async, is_async=True, pool=PsycopgPool, spare=_itself),
+    "asyncpg.Connection": Driver(_asyncpg, AsyncpgGuard, is_async=True),
+    "asyncpg.PoolConnectionProxy": Driver(_asyncpg, AsyncpgGuard, is_async=True),
+    "asyncpg.Pool": Driver(_asyncpg, is_async=True, pool=AsyncpgPool, spare=_itself),
     "sqlalchemy.Connection": Driver(_sqlalchemy, SqlalchemyGuard),
     "sqlalchemy.AsyncConnection": Driver(_sqlalchemy_async, SqlalchemyGuard.of_async, is_async=True),
-    "sqlalchemy.Session": Driver(_session, SqlalchemyGuard, is_session=True),
-    "sqlalchemy.scoped_session": Driver(_session, SqlalchemyGuard, is_session=True),
-    "sqlalchemy.AsyncSession": Driver(_session_async, SqlalchemyGuard.of_async, is_async=True, is_session=True),
-    "sqlalchemy.async_scoped_session": Driver(_session_async, SqlalchemyGuard.of_async, is_async=True, is_session=True),
-    "sqlalchemy.Engine": Driver(_engine, is_pool=True),
-    "sqlalchemy.AsyncEngine": Driver(_engine_async, is_async=True, is_pool=True),
-    "django.BaseDatabaseWrapper": Driver(_django),
-    "django.ConnectionProxy": Driver(_django),
+    "sqlalchemy.Session": Driver(_session, SessionGuard, is_session=True),
+    "sqlalchemy.scoped_session": Driver(_session, SessionGuard, is_session=True),
+    "sqlalchemy.AsyncSession": Driver(_session_async, SessionGuard.of_async, is_async=True, is_session=True),
+    "sqlalchemy.async_scoped_session": Driver(_session_async, SessionGuard.of_async, is_async=True, is_session=True),
+    "sqlalchemy.Engine": Driver(_sqlalchemy_pooled, pool=SqlalchemyPool, spare=_itself),
+    "sqlalchemy.AsyncEngine": Driver(_sqlalchemy_pooled_async, is_async=True, pool=SqlalchemyPool, spare=_itself),
+    "django.BaseDatabaseWrapper": Driver(_django, DjangoGuard, spare=_DjangoSpare),
+    "django.ConnectionProxy": Driver(_django, DjangoGuard, spare=_DjangoSpare),
 }

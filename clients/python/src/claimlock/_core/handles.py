@@ -78,6 +78,10 @@ class Held:
         )
         connection.held.add(self)
 
+    @property
+    def connection(self) -> Connection:
+        return self._connection
+
     def _start_renewing(self, message: Any, until: float, first: float, delay: float | None) -> None:
         terms = LeaseTerms(self._lease_duration, until, self._on_expiry, first)
         self._lease = Lease(self._lease_ref(), message.lease if message.HasField("lease") else None, delay)

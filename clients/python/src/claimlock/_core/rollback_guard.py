@@ -15,7 +15,7 @@ from ..errors import UsageError
 # libpq's PQTRANS_IDLE.
 _IDLE = 0
 
-_guards: ContextVar[tuple[RollbackGuard, ...]] = ContextVar("claimlock_rollback_guards", default=())
+active_guards: ContextVar[tuple[RollbackGuard, ...]] = ContextVar("claimlock_rollback_guards", default=())
 # A SQLAlchemy transaction is still active while its ROLLBACK is awaited.
 _rolling_back: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -36,18 +36,18 @@ class RollbackGuard:
         return False
 
     def __enter__(self) -> RollbackGuard:
-        self._token = _guards.set((*_guards.get(), self))
+        self._token = active_guards.set((*active_guards.get(), self))
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        _guards.reset(self._token)
+        active_guards.reset(self._token)
         # The tasks that a failed callback leaves running stay guarded.
         if error is None:
             self.owners = ()
 
 
-def _check(owner: object, *event: object) -> None:
-    for guard in _guards.get():
+def check(owner: object, *event: object) -> None:
+    for guard in active_guards.get():
         if owner in guard.owners and guard.has_ended():
             raise UsageError("the transaction ended while once's callback was running: await once before ending it")
 
@@ -67,7 +67,7 @@ class PsycopgGuard(RollbackGuard):
             is_idle = connection.pgconn.transaction_status == _IDLE
             self._has_ended |= is_idle or connection._num_transactions < self._depth
         else:
-            self._has_begun = self in _guards.get()
+            self._has_begun = self in active_guards.get()
 
     def verify(self) -> None:
         if not self._has_begun:
@@ -89,7 +89,7 @@ class _PsycopgWait:
         for ref in self.guards.copy():
             if guard := ref():
                 guard.observe(connection)
-        _check(connection)
+        check(connection)
         return type(connection).wait(connection, *args, **kwargs)
 
 
@@ -97,14 +97,14 @@ class SqlalchemyGuard(RollbackGuard):
     def __init__(self, tx: Any) -> None:
         from sqlalchemy import Connection, event
 
-        connection = tx = _unscoped(tx)
+        connection = tx
         # SQLAlchemy ignores a listener that is already registered.
         if not isinstance(tx, Connection):
             connection = _connect(tx)
-            event.listen(tx, "before_attach", _check)
-            event.listen(tx, "before_flush", _check)
+            event.listen(tx, "before_attach", check)
+            event.listen(tx, "before_flush", check)
             event.listen(tx, "do_orm_execute", _check_session)
-        event.listen(connection, "before_cursor_execute", _check)
+        event.listen(connection, "before_cursor_execute", check)
         event.listen(connection, "rollback", _note_rollback)
         event.listen(connection, "rollback_savepoint", _note_rollback)
         if connection.dialect.driver == "asyncpg":
@@ -117,7 +117,7 @@ class SqlalchemyGuard(RollbackGuard):
 
     @classmethod
     async def of_async(cls, tx: Any) -> Any:
-        return await _unscoped(tx).run_sync(cls)
+        return await tx.run_sync(cls)
 
     def has_ended(self) -> bool:
         return any(each in _rolling_back or not each.is_active for each in self._transactions)
@@ -133,12 +133,8 @@ def _connect(session: Any) -> Any:
     return connection
 
 
-def _unscoped(tx: Any) -> Any:
-    return tx() if callable(tx) else tx
-
-
 def _check_session(state: Any) -> None:
-    _check(state.session)
+    check(state.session)
 
 
 def _note_rollback(connection: Any, *savepoint: object) -> None:

@@ -93,10 +93,13 @@ class Handle(_BaseHandle):
         run: Callable[[str], T],
         recover: Callable[[str], T | NotFound],
         rerun_after: Duration | None = None,
+        starvation_timeout: Duration | None = None,
     ) -> T:
         """Starts an external call at most once; see :meth:`claimlock.Claim.call_once`."""
         self._execution.claim_used = True
-        return self._typed_claim().call_once(db, name, run=run, recover=recover, rerun_after=rerun_after)
+        return self._typed_claim().call_once(
+            db, name, run=run, recover=recover, rerun_after=rerun_after, starvation_timeout=starvation_timeout
+        )
 
     def as_async(self) -> AsyncHandle:
         """Returns an asynchronous handle for the same claim."""
@@ -135,10 +138,13 @@ class AsyncHandle(_BaseHandle):
         run: Callable[[str], Awaitable[T]],
         recover: Callable[[str], Awaitable[T | NotFound]],
         rerun_after: Duration | None = None,
+        starvation_timeout: Duration | None = None,
     ) -> T:
         """Starts an external call at most once; see :meth:`claimlock.Claim.call_once`."""
         self._execution.claim_used = True
-        return await self._typed_claim().call_once(db, name, run=run, recover=recover, rerun_after=rerun_after)
+        return await self._typed_claim().call_once(
+            db, name, run=run, recover=recover, rerun_after=rerun_after, starvation_timeout=starvation_timeout
+        )
 
     def as_sync(self) -> Handle:
         """Returns a blocking handle for code on a thread, such as a plain ``def`` endpoint."""
