@@ -57,6 +57,20 @@ pub async fn examine(
     settings: &LedgerSettings,
     timeout: Duration,
 ) -> Result<Diagnostics, Unreachable> {
+    Ok(examine_all(settings, timeout).await?.diagnostics)
+}
+
+/// [`Diagnostics`], which cannot gain fields, and the facts that it lacks.
+pub(crate) struct Findings {
+    pub(crate) diagnostics: Diagnostics,
+    /// `idle_in_transaction_session_timeout`; zero if there is none.
+    pub(crate) idle_timeout: Duration,
+}
+
+pub(crate) async fn examine_all(
+    settings: &LedgerSettings,
+    timeout: Duration,
+) -> Result<Findings, Unreachable> {
     let connector = Connector::of(settings).map_err(|bad| Unreachable::BadUrl(bad.to_string()))?;
     let mut probe = Probe::connect(&connector, timeout).await?;
     let sent = Instant::now();
@@ -72,7 +86,7 @@ pub async fn examine(
         Ok(_) | Err(MigrateError::NotAllowed(_)) => Some(schema::inspect(&mut probe).await?),
         Err(_) => None,
     };
-    Ok(Diagnostics {
+    let diagnostics = Diagnostics {
         round_trip,
         server,
         connections,
@@ -80,6 +94,10 @@ pub async fn examine(
         clock,
         schema,
         contents,
+    };
+    Ok(Findings {
+        diagnostics,
+        idle_timeout: server::inspect_idle_timeout(&mut probe).await?,
     })
 }
 

@@ -9,7 +9,7 @@ use crate::app;
 use crate::config::Config;
 use crate::ledger::doctor::{
     Application, Claims, Connections, Diagnostics, OLDEST_VERSION, OVERDUE_COUNTED, Permissions,
-    Pooling, Server, Unreachable, examine,
+    Pooling, Server, Unreachable, examine_all,
 };
 use crate::ledger::{LATEST_SCHEMA, MigrateError};
 
@@ -17,6 +17,8 @@ const CHECK: &str = "ledger";
 const CONNECTION_WARNING_PERCENT: i64 = 90;
 /// A running server never falls this far behind in deleting expired rows.
 const MAX_SWEEP_LAG_SECS: i64 = 600;
+/// The default `idle_in_transaction_session_timeout` of RDS and Aurora.
+const HOSTED_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Further missing privileges are only counted.
 const MAX_LISTED_PRIVILEGES: usize = 3;
 
@@ -34,8 +36,12 @@ pub(super) async fn run(settings: &Config, min_timeout: Duration) -> Vec<Check> 
     }
     let timeout = settings.ledger.timeout.max(min_timeout);
     let target = url.to_string();
-    match examine(&access, timeout).await {
-        Ok(found) => checks(&found, &target, settings.ledger.may_migrate),
+    match examine_all(&access, timeout).await {
+        Ok(found) => {
+            let mut checks = checks(&found.diagnostics, &target, settings.ledger.may_migrate);
+            checks.extend(check_idle_timeout(found.idle_timeout));
+            checks
+        }
         Err(why) => vec![unreachable(&why, &target, timeout)],
     }
 }
@@ -216,6 +222,21 @@ fn check_durability(server: &Server) -> Vec<Check> {
         ));
     }
     checks
+}
+
+/// Not a warning: it does not affect the ledger, and would fail `--strict` on every RDS server.
+fn check_idle_timeout(timeout: Duration) -> Option<Check> {
+    (timeout >= HOSTED_IDLE_TIMEOUT).then(|| {
+        Check::ok(
+            "ledger idle timeout",
+            format!(
+                "idle_in_transaction_session_timeout is {}; if your application's database has the \
+                 same setting, pass idle_timeout to once and fence, or a stalled worker blocks its \
+                 successors for that long",
+                humantime::format_duration(timeout)
+            ),
+        )
+    })
 }
 
 fn check_encoding(server: &Server) -> Check {
