@@ -34,12 +34,20 @@ def test_checkout(shop, key):
     bank = Mock(**{"charge.side_effect": TimeoutError, "find.side_effect": [None, {"id": key, "paid": True}]})
     names = {"bank": bank, "insert_order": insert_order, "DATABASE_URL": shop.database_url}
     code = blocks(CHECKOUT, "python")[0]
+
+    def attempt():
+        try:
+            exec(code, names)
+        finally:
+            names["pool"].close()
+            names["call_pool"].close()
+
     # The bank's response is lost, and its search does not show the charge at first.
     for _ in range(2):
         with pytest.raises(InFlight):
-            exec(code, names)
+            attempt()
     for _ in range(2):
-        exec(code, names)
+        attempt()
         assert shop.orders(key) == [{"order": names["done"].value}]
     bank.charge.assert_called_once_with(4200, reference=bank.find.call_args.args[0])
 
