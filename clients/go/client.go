@@ -36,6 +36,7 @@ type Client struct {
 	breaker     breaker
 	limiter     limiter
 	shedsLoad   bool
+	lateWrites  lateWrites
 
 	closing, closed       context.Context // Done when Close starts, and when it stops waiting for tasks.
 	setClosing, setClosed context.CancelFunc
@@ -77,7 +78,8 @@ func New(config Config) (*Client, error) {
 
 // Close cancels the context of every claim and lock, releases the locks, and abandons unfinished claims with an
 // unknown effect. Results that are not stored yet are retried. Close takes at most the call timeout. It returns the
-// first of these calls that failed; that lease then expires.
+// first of these calls that failed; that lease then expires. It also retries what [CallOnce] could not write, and logs
+// a failure, so close the database's pool afterwards.
 //
 // Work that the client runs, as in [Do], [Client.WithLock] or middleware, gets up to 2 s to return. If it is still
 // running then, its lease is left to expire and Close returns an error. Shut down servers and schedulers first.

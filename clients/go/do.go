@@ -171,12 +171,18 @@ func (c *Claim) completeLater(ctx context.Context) {
 
 // persist repeats a call until the server returns an outcome or rejects it, or the client is closed.
 func (c *Client) persist(ctx context.Context, call func(context.Context) error) error {
+	retryable := func(err error) bool { return errors.As(err, new(*RPCError)) && !isRejection(err) && c.closing.Err() == nil }
+	return c.persistWhile(ctx, retryable, call)
+}
+
+// persistWhile repeats a call with backoff while its error is retryable, or until Close stops waiting.
+func (c *Client) persistWhile(ctx context.Context, retryable func(error) bool, call func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, completionRetryTimeout)
 	defer cancel()
 	var retries backoff
 	for {
 		err := call(ctx)
-		if !errors.As(err, new(*RPCError)) || isRejection(err) || c.closing.Err() != nil {
+		if !retryable(err) {
 			return err
 		}
 		if err := c.sleep(ctx, retries.next(maxBackoff)); err != nil {

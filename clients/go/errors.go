@@ -37,6 +37,9 @@ var (
 	ErrClosed = errors.New("claimlock: client is closed")
 	// ErrUsage means that [Once], [CallOnce], [Claim.Reference] or [Lock.Fence] cannot work as it was called or set up.
 	ErrUsage = errors.New("claimlock: invalid use")
+	// ErrPoolStarved means that [CallOnce] got no connection from a pool that made no progress; see [WithStarvationTimeout].
+	// The error also matches [context.DeadlineExceeded].
+	ErrPoolStarved = errors.New("claimlock: pool starvation")
 	// ErrCallNotFound is what [Call.Recover] returns if the provider reports that it has no call with the reference.
 	ErrCallNotFound = errors.New("claimlock: the provider has no call with this reference")
 )

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -22,8 +23,9 @@ const (
 )
 
 // An Executor connects [Once], [CallOnce] and [Lock.Fence] to a PostgreSQL driver. They accept the transactions,
-// connections and pools of database/sql and pgx directly, so only other drivers need one. One that is passed to
+// connections and pools of database/sql, pgx, GORM and bun directly, so only other drivers need one. One that is passed to
 // [Once] must refuse the work's statements after its transaction has ended, or they would commit without a record.
+// One that is passed to [CallOnce] should be safe for concurrent use: after a failure, it is also used in the background.
 type Executor interface {
 	// QueryText runs a statement with the text parameters $1, $2, …, and returns its value, or "" if it has no row.
 	// It must read the reply to its end, because an error can follow the row, and must not retry. An error from
@@ -62,30 +64,10 @@ func (query queryFunc) QueryText(ctx context.Context, statement string, args ...
 	return text, result.Err()
 }
 
-func executorOf(db any) (Executor, error) {
-	switch db := db.(type) {
-	case nil:
-	case Executor:
-		return db, nil
-	case sqlQuerier:
-		return queryFunc(func(ctx context.Context, statement string, args []any) (rows, error) {
-			return db.QueryContext(ctx, statement, args...)
-		}), nil
-	default:
-		if query := pgxQuery(db); query != nil {
-			return query, nil
-		}
+func sqlQuery(db sqlQuerier) queryFunc {
+	return func(ctx context.Context, statement string, args []any) (rows, error) {
+		return db.QueryContext(ctx, statement, args...)
 	}
-	return nil, fmt.Errorf("%w: %T is not from database/sql or pgx, and does not implement claimlock.Executor", ErrUsage, db)
-}
-
-// isTransaction is false for a connection, even after BEGIN: if other code rolled back, its next write would autocommit.
-func isTransaction(db any) bool {
-	switch db.(type) {
-	case Executor, interface{ Rollback() error }, interface{ Rollback(context.Context) error }:
-		return true
-	}
-	return false
 }
 
 // pgxQuery returns nil if db lacks pgx's Query method. An interface for it would have to import pgx.Rows.
@@ -153,12 +135,34 @@ func callSQL(ctx context.Context, db Executor, function string, arguments sqlArg
 	return reply, nil
 }
 
+// callStep is callSQL for a step, whose row another attempt may have locked or taken over.
+func callStep(ctx context.Context, db Executor, function string, arguments sqlArguments, more ...string) (sqlReply, error) {
+	reply, err := callSQL(ctx, db, function, arguments, more...)
+	if sqlState(err) == "55P03" {
+		err = &InFlightError{RetryAfter: stepRetryDelay}
+	}
+	return reply, err
+}
+
 func sqlState(err error) string {
 	var coded interface{ SQLState() string }
 	if errors.As(err, &coded) {
 		return coded.SQLState()
 	}
+	var bun interface{ Field(byte) string } // pgdriver.Error has the fields of PostgreSQL's ErrorResponse.
+	if errors.As(err, &bun) {
+		return bun.Field('C')
+	}
 	return ""
+}
+
+// isTransient reports whether a statement that callStep failed to run may have taken effect, or may succeed later.
+func isTransient(err error) bool {
+	if state := sqlState(err); len(state) == 5 {
+		// 25006 is a read-only transaction, as during a failover.
+		return slices.Contains([]string{"08", "40", "53", "55", "57", "58"}, state[:2]) || state == "25006"
+	}
+	return err != nil && !errors.Is(err, ErrMismatch) && !errors.Is(err, ErrUsage)
 }
 
 // databaseError maps the error of one of the client's own statements.

@@ -39,7 +39,7 @@ func fence(ctx context.Context, tx any, locks []*Lock, loss func() error, option
 			return errOlderServer
 		}
 	}
-	db, err := executorOf(tx)
+	db, err := databaseOf(tx)
 	if err != nil {
 		return err
 	}

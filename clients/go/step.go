@@ -2,7 +2,6 @@ package claimlock
 
 import (
 	"cmp"
-	"context"
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
@@ -23,7 +22,7 @@ type step struct {
 	claim     *Claim
 	name      string
 	reference string
-	db        Executor
+	db        database
 	arguments sqlArguments
 
 	// Guarded by claim.steps.mu.
@@ -112,7 +111,7 @@ func runStep[T any](c *Claim, db any, name string, body func(*step) (T, error)) 
 	if s.reference, err = c.reference(name); err != nil {
 		return result, err
 	}
-	if s.db, err = executorOf(db); err != nil {
+	if s.db, err = databaseOf(db); err != nil {
 		return result, err
 	}
 	s.arguments = sqlArguments{
@@ -156,19 +155,4 @@ func (s *step) end(err error) {
 	defer all.mu.Unlock()
 	all.running--
 	s.ended, s.err = true, cmp.Or(err, s.err)
-}
-
-func (s *step) query(ctx context.Context, function string, args ...string) (sqlReply, error) {
-	reply, err := callSQL(ctx, s.db, function, s.arguments, args...)
-	if sqlState(err) == "55P03" {
-		err = &InFlightError{RetryAfter: stepRetryDelay}
-	}
-	return reply, err
-}
-
-// queryDetached ignores cancellation, which would leave a call pending although its outcome is known.
-func (s *step) queryDetached(ctx context.Context, function string, args ...string) (sqlReply, error) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
-	defer cancel()
-	return s.query(ctx, function, args...)
 }

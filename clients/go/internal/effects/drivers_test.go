@@ -1,6 +1,7 @@
 package effects
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"database/sql"
@@ -10,8 +11,15 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/uptrace/bun"
+	"github.com/uptrace/bun/dialect/pgdialect"
+	"github.com/uptrace/bun/driver/pgdriver"
 	"google.golang.org/grpc"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
@@ -19,19 +27,24 @@ import (
 )
 
 func TestDrivers(t *testing.T) {
-	ctx := t.Context()
-	sqlConn := must(db.Conn(ctx))
-	defer sqlConn.Close()
+	t.Parallel()
+	ctx := context.Background()
+	sqlConn, pool := must(db.Conn(ctx)), must(pgxpool.New(ctx, databaseURL))
+	conn := must(pgx.Connect(ctx, databaseURL+"?default_query_exec_mode=simple_protocol"))
+	bunDB := bun.NewDB(sql.OpenDB(pgdriver.NewConnector(pgdriver.WithDSN(databaseURL+"?sslmode=disable"))), pgdialect.New())
+	bunConn := must(bunDB.Conn(ctx))
+	t.Cleanup(func() {
+		pool.Close()
+		expect(t, errors.Join(sqlConn.Close(), conn.Close(ctx), bunConn.Close(), bunDB.Close()), nil)
+	})
+
 	for name, handle := range map[string]any{"sql.DB": db, "sql.Conn": sqlConn} {
 		t.Run(name, func(t *testing.T) {
-			testDriver(t, handle, transact, func(tx *sql.Tx, query string, args ...any) pgx.Row { return tx.QueryRow(query, args...) })
+			testDriver(t, handle, transact, func(tx *sql.Tx, value any, query string, args ...any) error {
+				return tx.QueryRow(strings.Replace(query, "?", "$1", 1), args...).Scan(value)
+			})
 		})
 	}
-
-	pool := must(pgxpool.New(ctx, databaseURL))
-	defer pool.Close()
-	conn := must(pgx.Connect(ctx, databaseURL+"?default_query_exec_mode=simple_protocol"))
-	defer conn.Close(ctx)
 	type beginner interface {
 		Begin(context.Context) (pgx.Tx, error)
 	}
@@ -39,17 +52,57 @@ func TestDrivers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testDriver(t, handle,
 				func(work func(pgx.Tx) error) error { return pgx.BeginFunc(ctx, handle, work) },
-				func(tx pgx.Tx, query string, args ...any) pgx.Row { return tx.QueryRow(ctx, query, args...) })
+				func(tx pgx.Tx, value any, query string, args ...any) error {
+					return tx.QueryRow(ctx, strings.Replace(query, "?", "$1", 1), args...).Scan(value)
+				})
+		})
+	}
+	for name, handle := range map[string]*gorm.DB{
+		"GORM":                  openGORM(db, &gorm.Config{}),
+		"GORM with PrepareStmt": openGORM(db, &gorm.Config{PrepareStmt: true, TranslateError: true}).Session(&gorm.Session{PrepareStmt: true}),
+	} {
+		t.Run(name, func(t *testing.T) {
+			testDriver(t, handle,
+				func(work func(*gorm.DB) error) error { return handle.Transaction(work) },
+				func(tx *gorm.DB, value any, query string, args ...any) error {
+					return tx.Raw(query, args...).Scan(value).Error
+				})
+		})
+	}
+	for name, handle := range map[string]bun.IDB{"bun.DB": bunDB, "bun.Conn": bunConn, "bun on pgx": bun.NewDB(db, pgdialect.New())} {
+		t.Run(name, func(t *testing.T) {
+			testDriver(t, handle,
+				func(work func(bun.Tx) error) error {
+					return handle.RunInTx(ctx, nil, func(_ context.Context, tx bun.Tx) error { return work(tx) })
+				},
+				func(tx bun.Tx, value any, query string, args ...any) error {
+					return tx.NewRaw(query, args...).Scan(ctx, value)
+				})
 		})
 	}
 }
 
-func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) error) error, query func(Tx, string, ...any) pgx.Row) {
+func openGORM(db *sql.DB, config *gorm.Config) *gorm.DB {
+	config.Logger = logger.Discard
+	return must(gorm.Open(postgres.New(postgres.Config{Conn: db}), config))
+}
+
+func countOrders(key string) (rows int) {
+	if err := db.QueryRow("SELECT count(*) FROM orders WHERE key = $1", key).Scan(&rows); err != nil {
+		panic(err)
+	}
+	return rows
+}
+
+// testDriver takes a function that runs a query with at most one placeholder, ?, and scans its value.
+func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) error) error, query func(Tx, any, string, ...any) error) {
+	const insertOrder = "INSERT INTO orders (key) VALUES (?) RETURNING id"
+	t.Parallel()
 	ctx := t.Context()
 	t.Run("once", func(t *testing.T) {
-		request, order := claimlock.Request{Key: rand.Text() + `'"\`}, 0
+		request, order := claimlock.Request{Key: rand.Text() + `'"\?$1`}, 0
 		insert := func(_ context.Context, tx Tx) (id int, err error) {
-			err = query(tx, "INSERT INTO orders (key) VALUES ($1) RETURNING id", request.Key).Scan(&id)
+			err = query(tx, &id, insertOrder, request.Key)
 			return id, err
 		}
 		for _, attempt := range []struct {
@@ -73,14 +126,14 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 	})
 	t.Run("rollback during once", func(t *testing.T) {
 		started, rolledBack, result := make(chan struct{}), make(chan struct{}), make(chan error)
-		request, rows := newRequest(), 0
+		request := newRequest()
 		claim := begin(t, client, request)
 		expect(t, transact(func(tx Tx) error {
 			go func() {
 				_, err := claimlock.Once(ctx, claim, tx, "order", func(_ context.Context, tx Tx) (int, error) {
 					close(started)
 					<-rolledBack
-					return 0, query(tx, "INSERT INTO orders (key) VALUES ($1) RETURNING id", request.Key).Scan(new(int))
+					return 0, query(tx, new(int), insertOrder, request.Key)
 				})
 				result <- err
 			}()
@@ -89,8 +142,7 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 		}), errTimeout)
 		close(rolledBack)
 		err := <-result
-		expect(t, db.QueryRow("SELECT count(*) FROM orders WHERE key = $1", request.Key).Scan(&rows), nil)
-		if err == nil || rows != 0 {
+		if rows := countOrders(request.Key); err == nil || rows != 0 {
 			t.Errorf("got %d rows and the error %v", rows, err)
 		}
 	})
@@ -127,16 +179,52 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 		lock, timeout := must(client.Lock(ctx, rand.Text(), claimlock.LockOptions{})), ""
 		expect(t, transact(func(tx Tx) error {
 			expect(t, lock.Fence(lock.Context(), tx, claimlock.IdleTimeout(time.Hour)), nil)
-			return query(tx, "SHOW idle_in_transaction_session_timeout").Scan(&timeout)
+			return query(tx, &timeout, "SHOW idle_in_transaction_session_timeout")
 		}), nil)
 		if timeout != "1h" {
 			t.Errorf("the idle timeout is %s", timeout)
 		}
 		must(lock.Release(ctx))
-		expect(t, transact(func(tx Tx) error {
+		key := rand.Text()
+		_ = transact(func(tx Tx) error { // Only some drivers report that the commit was a rollback.
+			expect(t, query(tx, new(int), insertOrder, key), nil)
 			expect(t, lock.Fence(lock.Context(), tx), claimlock.ErrLeaseLost)
 			return nil
-		}), pgx.ErrTxCommitRollback)
+		})
+		if countOrders(key) != 0 {
+			t.Error("a stale holder committed")
+		}
+	})
+	t.Run("errors", func(t *testing.T) {
+		// once runs a step under a new claim of the key, after applying a setting.
+		once := func(request claimlock.Request, setting string) error {
+			claim := begin(t, client, request)
+			defer claim.Abandon(ctx, claimlock.AbandonOptions{NoEffect: true})
+			return transact(func(tx Tx) error {
+				expect(t, query(tx, new(string), "SELECT set_config("+cmp.Or(setting, "'application_name', ''")+", true)"), nil)
+				_, err := claimlock.Once(ctx, claim, tx, "order", func(context.Context, Tx) (int, error) { return 1, nil })
+				return err
+			})
+		}
+		request := claimlock.Request{Key: rand.Text(), JSON: 1}
+		expect(t, once(request, ""), nil)
+		expect(t, once(claimlock.Request{Key: request.Key, JSON: 2}, ""), claimlock.ErrMismatch)
+		other := must(db.BeginTx(ctx, nil))
+		must(other.Exec("SELECT FROM claimlock_effects WHERE key = $1 FOR UPDATE", request.Key))
+		expect(t, once(request, ""), claimlock.ErrInFlight)
+		expect(t, other.Rollback(), nil)
+		if err := once(request, "'search_path', ''"); !errors.Is(err, claimlock.ErrUsage) || !strings.Contains(err.Error(), "claimlock schema") {
+			t.Errorf("without the schema: got %v", err)
+		}
+		switch err := once(request, "'transaction_read_only', 'on'").(type) {
+		case *pgconn.PgError, pgdriver.Error:
+		default:
+			t.Errorf("got %v, want the driver's error", err)
+		}
+
+		lock := must(client.Lock(ctx, request.Key, claimlock.LockOptions{}))
+		must(db.Exec("INSERT INTO claimlock_fences VALUES ('default', $1, $2)", request.Key, lock.FencingToken+1))
+		expect(t, transact(func(tx Tx) error { return lock.Fence(ctx, tx) }), claimlock.ErrLeaseLost)
 	})
 }
 
@@ -200,6 +288,8 @@ func TestRefusals(t *testing.T) {
 	noSchema := must(db.BeginTx(ctx, nil))
 	must(noSchema.Exec("SET LOCAL search_path = ''"))
 	_, noRecover := claimlock.CallOnce(ctx, claim, db, "charge", claimlock.Call[string]{Run: charge(nil).Run})
+	_, noTimeout := claimlock.CallOnce(claimlock.WithStarvationTimeout(ctx, 0), claim, db, "charge", charge(nil))
+	orm := openGORM(db, &gorm.Config{}).WithContext(ctx)
 	_, noReference := claimlock.ClaimFrom(ctx).Reference("charge")
 	for _, test := range []struct {
 		hint string
@@ -208,6 +298,13 @@ func TestRefusals(t *testing.T) {
 		{"claimlock schema", refusedOnce(t, claim, noSchema)},
 		{"Executor", refusedOnce(t, claim, databaseURL)},
 		{"Executor", refusedOnce(t, claim, nil)},
+		{"nil", refusedOnce(t, claim, (*sql.Tx)(nil))},
+		{"nil", refusedOnce(t, claim, (*gorm.DB)(nil))},
+		{"not open", refusedOnce(t, claim, bun.Tx{})},
+		{"DryRun", refusedOnce(t, claim, orm.Session(&gorm.Session{DryRun: true}).Begin())},
+		{"isolation", refusedOnce(t, claim, orm.Begin(&sql.TxOptions{Isolation: sql.LevelLinearizable}))},
+		{"needs a transaction", orm.Connection(func(conn *gorm.DB) error { return refusedOnce(t, claim, conn) })},
+		{"positive", noTimeout},
 		{"PostgreSQL", refusedOnce(t, claim, otherDatabase{})},
 		{"FailOpen", refusedOnce(t, nil, db)},
 		{"FailOpen", noReference},

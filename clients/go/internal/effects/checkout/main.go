@@ -39,7 +39,8 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	db.SetMaxOpenConns(20)
+	poolSize, _ := strconv.Atoi(os.Getenv("POOL_SIZE"))
+	db.SetMaxOpenConns(cmp.Or(poolSize, 20))
 	idempotent := client.Middleware(claimlock.HTTPOptions{
 		Scope:       func(r *http.Request) string { return r.Header.Get("X-User") },
 		OnLeaseOver: claimlock.TakeOver,
@@ -71,23 +72,51 @@ func (c checkout) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	rerunAfter, _ := strconv.Atoi(r.Header.Get("X-Rerun-After"))
 	c.key, c.rerunAfter = r.Header.Get("Idempotency-Key"), time.Duration(rerunAfter)*time.Millisecond
 	ctx := context.WithoutCancel(r.Context()) // The steps must stop a stale holder without the help of its context.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if timeout, err := strconv.Atoi(os.Getenv("STARVATION_TIMEOUT_MS")); err == nil {
+		ctx = claimlock.WithStarvationTimeout(ctx, time.Duration(timeout)*time.Millisecond)
+	}
+	if r.Header["X-Cancel"] != nil {
+		go func() {
+			_, _ = send("cancel", c.key, "")
+			cancel()
+		}()
+	}
+	results, err := c.runAll(ctx, r.Header.Get("X-Steps"))
+	switch {
+	case ctx.Err() != nil:
+		respond(w, http.StatusServiceUnavailable, "cancelled")
+	case err != nil && r.Header["X-Catch"] != nil:
+		respond(w, http.StatusPaymentRequired, err.Error())
+	case err != nil:
+		respond(w, http.StatusInternalServerError, err.Error())
+	default:
+		status, _ := strconv.Atoi(r.Header.Get("X-Status"))
+		respond(w, cmp.Or(status, http.StatusCreated), results)
+	}
+}
+
+func (c checkout) runAll(ctx context.Context, actions string) ([]any, error) {
 	results := []any{}
-	for action := range strings.FieldsFuncSeq(r.Header.Get("X-Steps"), func(r rune) bool { return r == ',' }) {
-		result, err := c.run(ctx, action)
-		if err != nil {
-			status := http.StatusInternalServerError
-			if r.Header["X-Catch"] != nil {
-				status = http.StatusPaymentRequired
+	for action := range strings.FieldsFuncSeq(actions, func(r rune) bool { return r == ',' }) {
+		if action == "hold:" {
+			conn, err := c.db.Conn(ctx)
+			if err != nil {
+				return nil, err
 			}
-			respond(w, status, err.Error())
-			return
+			defer conn.Close()
+			continue
+		}
+		result, err := c.run(ctx, action)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return nil, err
 		}
 		if result != nil {
 			results = append(results, result)
 		}
 	}
-	status, _ := strconv.Atoi(r.Header.Get("X-Status"))
-	respond(w, cmp.Or(status, http.StatusCreated), results)
+	return results, nil
 }
 
 func respond(w http.ResponseWriter, status int, body any) {

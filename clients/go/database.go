@@ -1,0 +1,106 @@
+package claimlock
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"reflect"
+)
+
+type databaseKind int
+
+const (
+	kindConnection databaseKind = iota
+	kindTransaction
+	kindPool
+	kindExecutor // The application's own, which may be any of the others.
+)
+
+// A database is the handle that an application passes to Once, CallOnce or Fence.
+type database struct {
+	Executor
+	kind databaseKind
+	pool *sqlPool // Only for kindPool.
+	key  any      // Identifies the handle in a map.
+}
+
+// isShared is false if the handle belongs to the handler, so that it must not be used after CallOnce has returned.
+func (db database) isShared() bool { return db.kind == kindPool || db.kind == kindExecutor }
+
+func databaseOf(handle any) (db database, err error) {
+	if executor, ok := handle.(Executor); ok {
+		return database{Executor: executor, kind: kindExecutor, key: keyOf(handle)}, nil
+	}
+	inner, err := unwrapORM(handle)
+	if err != nil {
+		return db, err
+	}
+	if value := reflect.ValueOf(inner); !value.IsValid() || value.Kind() == reflect.Pointer && value.IsNil() {
+		return db, fmt.Errorf("%w: the database handle (%T) is nil or not open; pass a driver's, or a claimlock.Executor", ErrUsage, handle)
+	}
+	if querier, ok := inner.(sqlQuerier); ok {
+		db.Executor, db.pool = sqlQuery(querier), standardPool(querier)
+	} else if query := pgxQuery(inner); query != nil {
+		db.Executor, db.pool = query, pgxPool(inner)
+	} else {
+		return db, fmt.Errorf("%w: %T is not from database/sql, pgx, GORM or bun, and does not implement claimlock.Executor", ErrUsage, handle)
+	}
+	switch inner.(type) {
+	case interface{ Rollback() error }, interface{ Rollback(context.Context) error }:
+		db.kind, db.pool = kindTransaction, nil
+	}
+	if db.pool != nil {
+		db.kind, db.key = kindPool, keyOf(inner)
+	}
+	return db, nil
+}
+
+func keyOf(handle any) any {
+	if reflect.ValueOf(handle).Comparable() {
+		return handle
+	}
+	return reflect.TypeOf(handle)
+}
+
+// unwrapORM returns the database/sql handle in a handle of GORM or bun, and any other handle unchanged. That bypasses
+// their placeholders, statement caches and error translation. It reads exported fields, so that neither is imported.
+func unwrapORM(handle any) (any, error) {
+	if _, ok := handle.(sqlQuerier); ok {
+		if reflect.ValueOf(handle).MethodByName("NewRaw").IsValid() { // A bun.IDB.
+			return cmp.Or(field(handle, "Tx"), field(handle, "Conn"), field(handle, "DB")), nil
+		}
+		return handle, nil
+	}
+	// In a GORM transaction, the handle's own ConnPool is still the pool.
+	inner := field(field(handle, "Statement"), "ConnPool")
+	if inner == nil {
+		return handle, nil
+	}
+	if err, ok := field(handle, "Error").(error); ok { // As after a failed Begin.
+		return nil, err
+	}
+	if field(handle, "DryRun") == true {
+		return nil, fmt.Errorf("%w: a GORM session with DryRun would record a step without its writes", ErrUsage)
+	}
+	for field(inner, "Stmts") != nil { // The wrappers of PrepareStmt, which can nest.
+		inner = cmp.Or(field(inner, "Tx"), field(inner, "ConnPool"))
+	}
+	return inner, nil
+}
+
+// field returns an exported field of a struct, or of a pointer to one, or nil.
+func field(holder any, name string) any {
+	value := reflect.Indirect(reflect.ValueOf(holder))
+	if value.Kind() != reflect.Struct {
+		return nil
+	}
+	found, ok := value.Type().FieldByName(name)
+	if !ok {
+		return nil
+	}
+	value, err := value.FieldByIndexErr(found.Index)
+	if err != nil {
+		return nil
+	}
+	return value.Interface()
+}

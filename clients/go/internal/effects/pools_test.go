@@ -1,0 +1,138 @@
+package effects
+
+import (
+	"context"
+	"database/sql"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/uptrace/bun"
+	"github.com/uptrace/bun/dialect/pgdialect"
+	"gorm.io/gorm"
+
+	claimlock "github.com/claimlock/claimlock/clients/go"
+)
+
+const starvationTimeout = 700 * time.Millisecond
+
+// A testPool has one connection, which hold takes as other code in the application would.
+type testPool struct {
+	handle any
+	hold   func() (release func())
+}
+
+func standardPool(wrap func(*sql.DB) any) func(*testing.T) testPool {
+	return func(t *testing.T) testPool {
+		pool := must(sql.Open("pgx", databaseURL))
+		pool.SetMaxOpenConns(1)
+		t.Cleanup(func() { _ = pool.Close() })
+		return testPool{wrap(pool), func() func() {
+			conn := must(pool.Conn(t.Context()))
+			return func() { _ = conn.Close() }
+		}}
+	}
+}
+
+var pools = map[string]func(*testing.T) testPool{
+	"sql.DB":          standardPool(func(pool *sql.DB) any { return pool }),
+	"embedded sql.DB": standardPool(func(pool *sql.DB) any { return struct{ *sql.DB }{pool} }),
+	"GORM":            standardPool(func(pool *sql.DB) any { return openGORM(pool, &gorm.Config{PrepareStmt: true}) }),
+	"bun":             standardPool(func(pool *sql.DB) any { return bun.NewDB(pool, pgdialect.New()) }),
+	"pgxpool": func(t *testing.T) testPool {
+		pool := must(pgxpool.New(context.Background(), databaseURL+"?pool_max_conns=1"))
+		t.Cleanup(pool.Close)
+		return testPool{pool, func() func() { return must(pool.Acquire(t.Context())).Release }}
+	},
+}
+
+func TestPools(t *testing.T) {
+	t.Parallel()
+	call := func(ctx context.Context, claim *claimlock.Claim, pool testPool, run func() error) error {
+		_, err := claimlock.CallOnce(claimlock.WithStarvationTimeout(ctx, starvationTimeout), claim, pool.handle, "charge", charge(run))
+		return err
+	}
+	succeed := func() error { return nil }
+	cases := map[string]func(*testing.T, *claimlock.Claim, testPool){
+		"starved": func(t *testing.T, claim *claimlock.Claim, pool testPool) {
+			release, start := pool.hold(), time.Now()
+			// One waiter giving up is not progress for the others, or the last would wait for 8 timeouts.
+			var waiters sync.WaitGroup
+			for range 8 {
+				waiters.Go(func() {
+					if err := call(t.Context(), claim, pool, nil); err == nil || !strings.Contains(err.Error(), "pool starvation") {
+						t.Errorf("got %v", err)
+					}
+				})
+				time.Sleep(starvationTimeout / 8)
+			}
+			waiters.Wait()
+			if waited := time.Since(start); waited > 5*starvationTimeout {
+				t.Errorf("waited for %v", waited)
+			}
+			err := call(t.Context(), claim, pool, nil)
+			expect(t, err, claimlock.ErrPoolStarved)
+			expect(t, err, context.DeadlineExceeded)
+			release()
+			// This would fail if a waiter had kept the connection or sent an intent.
+			expect(t, call(t.Context(), claim, pool, succeed), nil)
+		},
+		"cancelled": func(t *testing.T, claim *claimlock.Claim, pool testPool) {
+			release := pool.hold()
+			ctx, cancel := context.WithCancel(t.Context())
+			time.AfterFunc(10*time.Millisecond, cancel)
+			expect(t, call(ctx, claim, pool, nil), context.Canceled)
+			release()
+			expect(t, call(t.Context(), claim, pool, succeed), nil)
+		},
+		"moving queue": func(t *testing.T, claim *claimlock.Claim, pool testPool) {
+			var queue sync.WaitGroup
+			defer queue.Wait()
+			for range 60 {
+				queue.Go(func() {
+					defer pool.hold()()
+					time.Sleep(starvationTimeout / 15)
+				})
+			}
+			time.Sleep(starvationTimeout / 15)
+			// database/sql picks a waiter at random, so one call might not wait long.
+			for range 6 {
+				claim := begin(t, client, newRequest())
+				queue.Go(func() {
+					if err := call(t.Context(), claim, pool, succeed); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+		},
+		"recording waits": func(t *testing.T, claim *claimlock.Claim, pool testPool) {
+			expect(t, call(t.Context(), claim, pool, func() error {
+				time.AfterFunc(2*starvationTimeout, pool.hold()) // Run holds no connection.
+				return nil
+			}), nil)
+		},
+	}
+	// They only wait, so they run together however few tests may be parallel.
+	var tests sync.WaitGroup
+	for poolName, open := range pools {
+		for name, test := range cases {
+			tests.Go(func() {
+				t.Run(poolName+"/"+name, func(t *testing.T) { test(t, begin(t, client, newRequest()), open(t)) })
+			})
+		}
+	}
+	tests.Wait()
+}
+
+// The wait is longer than the time limit of a statement, and than that of the retries.
+func TestRecordingOutlastsABusyPool(t *testing.T) {
+	t.Parallel()
+	pool := pools["sql.DB"](t)
+	_, err := claimlock.CallOnce(t.Context(), begin(t, client, newRequest()), pool.handle, "charge", charge(func() error {
+		time.AfterFunc(11*time.Second, pool.hold())
+		return nil
+	}))
+	expect(t, err, nil)
+}
