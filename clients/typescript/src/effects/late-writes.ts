@@ -32,6 +32,7 @@ export class LateWrites {
   readonly #callTimeout: number;
   readonly #kept = new Map<LateWrite, Kept>();
   readonly #queues = new Map<ConnectionSource, Set<LateWrite>>();
+  #hasGivenUp = false;
 
   constructor(background: BackgroundTasks, closing: Cancellation, callTimeout: number) {
     this.#background = background;
@@ -76,8 +77,10 @@ export class LateWrites {
   /** Reports the writes that remain. */
   async close(): Promise<void> {
     this.#giveUpAll();
-    // Warnings are printed asynchronously, and the caller may exit next.
-    await setImmediate();
+    if (this.#hasGivenUp) {
+      // Warnings are printed asynchronously, and the caller may exit next.
+      await setImmediate();
+    }
   }
 
   /** Sends one write at a time, so that an outage does not build a flood. Never rejects. */
@@ -119,6 +122,7 @@ export class LateWrites {
     const kept = this.#kept.get(write);
     if (kept !== undefined) {
       this.#forget(write);
+      this.#hasGivenUp = true;
       write.report(kept.error);
     }
   }

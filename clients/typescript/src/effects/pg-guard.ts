@@ -1,7 +1,9 @@
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { ClaimlockError } from "../errors.js";
+import { invalid } from "../util/invalid-argument.js";
 import { diagnosticsOf, IN_FAILED_TRANSACTION } from "./diagnostics.js";
-import { type Driver, pgExecutor } from "./drivers.js";
+import { type Driver, has, pgExecutor } from "./drivers.js";
+import { findingClient, noteQuery } from "./pg-discovery.js";
 import type { PgDatabase, SqlExecutor } from "./types.js";
 
 type Query = (...args: unknown[]) => unknown;
@@ -18,13 +20,38 @@ const current = new AsyncLocalStorage<ReadonlyMap<QueryGuard, Step>>();
 const guards = new WeakMap<Query, QueryGuard>();
 
 /** Runs all statements of a `once`. On a node-postgres client, they are refused after the transaction has ended. */
-export function inTransaction<T>({ handle }: Driver, step: Step, statements: () => Promise<T>): Promise<T> {
-  if (!("escapeLiteral" in handle && "query" in handle)) {
+export async function inTransaction<T>({ kind, handle }: Driver, step: Step, statements: () => Promise<T>): Promise<T> {
+  if (kind === "postgres.js" && !(has(handle, "savepoint") && has(handle, "cancel"))) {
+    // Its rollback cannot be observed, so it must refuse later statements itself. `cancel` identifies a version that does.
+    throw invalid("transaction", "once needs a transaction from `begin` of postgres.js 4.4 or newer");
+  }
+  const steps = new Map(current.getStore());
+  let leave: (() => void) | undefined;
+  const enter = (client: PgDatabase) => {
+    const guard = guards.get(Object.getOwnPropertyDescriptor(client, "query")?.value) ?? new QueryGuard(client);
+    steps.set(guard, step);
+    leave = guard.register(step);
+  };
+  const onFound = (client: PgDatabase) => {
+    enter(client);
+    step.state = "begun";
+  };
+  const isClient = "escapeLiteral" in handle && "query" in handle;
+  if (isClient) {
+    enter(handle as PgDatabase);
+  } else if (kind !== "executor") {
     return statements();
   }
-  const guard =
-    guards.get(Object.getOwnPropertyDescriptor(handle, "query")?.value) ?? new QueryGuard(handle as PgDatabase);
-  return guard.run(step, statements);
+  try {
+    const result = await current.run(steps, () => (isClient ? statements() : findingClient(onFound, statements)));
+    step.state = "finished";
+    return result;
+  } catch (error) {
+    step.state = "failed";
+    throw error;
+  } finally {
+    leave?.();
+  }
 }
 
 /** Starts background work whose statements belong to no `once`, even if a callback started it. */
@@ -46,30 +73,28 @@ class QueryGuard {
 
   constructor(client: PgDatabase) {
     this.#original = client.query.bind(client) as Query;
-    const query: Query = (...args) => this.#query(args);
+    const query: Query = (...args) => {
+      const step = current.getStore()?.get(this);
+      // The original may have been bound before the discovery's wrapper was installed.
+      noteQuery(client, args[0]);
+      return this.#query(step, args);
+    };
     guards.set(query, this);
     Object.defineProperty(client, "query", { value: query, writable: true, configurable: true });
   }
 
-  async run<T>(step: Step, statements: () => Promise<T>): Promise<T> {
+  /** Returns the function to call when the step has ended. */
+  register(step: Step): () => void {
     // Replaces an earlier use of the name, which the database cannot tell from this one.
     this.#running.set(step.reference, step);
-    try {
-      const result = await current.run(new Map(current.getStore()).set(this, step), statements);
-      step.state = "finished";
-      return result;
-    } catch (error) {
-      step.state = "failed";
-      throw error;
-    } finally {
+    return () => {
       if (this.#running.get(step.reference) === step) {
         this.#running.delete(step.reference);
       }
-    }
+    };
   }
 
-  #query(given: unknown[]): unknown {
-    const step = current.getStore()?.get(this);
+  #query(step: Step | undefined, given: unknown[]): unknown {
     // node-postgres calls back in the async context of its socket.
     const args = step ? given.map((arg) => (isFunction(arg) ? AsyncResource.bind(arg) : arg)) : given;
     if (this.#queue === undefined && this.#admit(step)) {

@@ -1,8 +1,8 @@
 /** Adapts a PostgreSQL driver. node-postgres, postgres.js, Drizzle and Prisma need no adapter. */
 export interface SqlExecutor {
   /**
-   * Runs one statement with text parameters (`$1`, …), and returns its only value, if any. It must read the reply to
-   * its end, and must not retry. A database error, or one that it wraps, must have its SQLSTATE in `code`.
+   * Runs one statement with text parameters (`$1`, …, in order), and returns its only value, if any. It must read the
+   * reply to its end, and must not retry. A database error, or one that it wraps, must have its SQLSTATE in `code`.
    */
   queryText(statement: string, parameters: readonly string[]): Promise<string | undefined>;
 }
