@@ -1,6 +1,5 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import type pg from "pg";
 import { transaction } from "../../conformance/transaction.js";
 import { fence } from "../../src/effects/fence.js";
 import { type ClaimGrant, StepRunner } from "../../src/effects/steps.js";
@@ -9,29 +8,13 @@ import { CallPending, type Claim, InFlight, LeaseLost, NoEffect, Uncertain } fro
 import { unique } from "../support.js";
 import { adapters, type Handler, listen } from "../web/adapters.js";
 import { gate, kindOf, world } from "../web/support.js";
-import { claimed, never, postgres, testDriver, timesOut } from "./support.js";
+import { claimed, executor, never, postgres, timesOut } from "./support.js";
 
 const { pool } = await postgres();
 const w = world();
 const options = () => ({ client: w.client, shared: true, onLeaseOver: "takeOver" }) as const;
 const noEffect = () => Promise.reject(new NoEffect("not sent"));
 const fenced = (holder: Fence) => transaction(pool, (tx) => holder.fence(tx));
-
-testDriver<pg.PoolClient>("node-postgres", w, pool, {
-  autocommit: pool,
-  transaction: (work) => transaction(pool, work),
-  execute: (tx, statement) => tx.query(statement),
-});
-
-const executor = (database: pg.Pool | pg.PoolClient): SqlExecutor => ({
-  queryText: async (text, values) =>
-    (await database.query({ text, values: [...values], rowMode: "array" })).rows[0]?.[0],
-});
-testDriver<SqlExecutor>("SqlExecutor", w, pool, {
-  autocommit: executor(pool),
-  transaction: (work) => transaction(pool, (tx) => work(executor(tx))),
-  execute: (tx, statement) => tx.queryText(statement, []),
-});
 
 const reactions = {
   caught: () => new Response("declined", { status: 402 }),
@@ -62,6 +45,10 @@ for (const [name, adapter] of Object.entries(adapters)) {
 
 const pending = (claim: Claim) => claim.callOnce(pool, "charge", timesOut);
 const running = (claim: Claim, run: () => unknown) => claim.callOnce(pool, "charge", { run, recover: never });
+const unstorable = (type: string) => ({
+  kind: "INVALID",
+  message: new RegExp(`reference [0-9a-f]{32} has happened, but its result of type ${type} `),
+});
 const failures: [string, (claim: Claim) => Promise<unknown>, object][] = [
   ["a caught pending call", (claim) => pending(claim).catch(() => "declined"), CallPending],
   ["NoEffect after a pending call", (claim) => pending(claim).catch(noEffect), CallPending],
@@ -69,7 +56,9 @@ const failures: [string, (claim: Claim) => Promise<unknown>, object][] = [
   ["NoEffect from run", (claim) => running(claim, noEffect), NoEffect],
   ["NoEffect from once", (claim) => transaction(pool, (tx) => claim.once(tx, "order", noEffect)), NoEffect],
   ["a nested NoEffect", (claim) => running(claim, () => w.client.idempotent({ key: "in" }, noEffect)), CallPending],
-  ["an unsupported result", (claim) => running(claim, () => new WeakMap()), CallPending],
+  ["an unsupported result", (claim) => running(claim, () => new WeakMap()), unstorable("WeakMap")],
+  ["an oversized result", (claim) => running(claim, () => "x".repeat(70_000)), unstorable("String")],
+  ["a zero timeout", (claim) => claim.callOnce(pool, "a", { ...timesOut, starvationTimeout: 0 }), /starvationTimeout/],
   ["a missing recover", (claim) => claim.callOnce(pool, "charge", { run: never } as never), /recover/],
   ["another database", (claim) => claim.once({ query: never } as never, "order", never).catch(String), /PostgreSQL/],
 ];
@@ -111,6 +100,16 @@ test("results keep their types", async () => {
       assert.deepEqual(await running(claim, work), value);
     }
   }
+});
+
+test("a Date is a string on the first attempt", async () => {
+  assert.equal(await running(await claimed(w.client), () => new Date(0)), "1970-01-01T00:00:00.000Z");
+});
+
+test("a loop around a call is warned against a try number", async () => {
+  const claim = await claimed(w.client);
+  await running(claim, () => "paid");
+  await assert.rejects(running(claim, never), { kind: "INVALID", message: /retry wrapper.*try number/ });
 });
 
 test("a leader fences only during its term", async () => {

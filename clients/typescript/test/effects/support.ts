@@ -4,27 +4,43 @@ import { once } from "node:events";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, test } from "node:test";
+import { inspect } from "node:util";
 import pg from "pg";
-import { type Database, NOT_FOUND } from "../../src/effects.js";
-import { CallPending, type Claim, type Claimlock, InFlight, LeaseLost, Mismatch } from "../../src/index.js";
+import { type Database, NOT_FOUND, type SqlExecutor } from "../../src/effects.js";
+import {
+  CallPending,
+  type Claim,
+  type Claimlock,
+  ClaimlockError,
+  InFlight,
+  LeaseLost,
+  Mismatch,
+} from "../../src/index.js";
 import { PACKAGE, unique } from "../support.js";
+import { gate } from "../web/support.js";
 
 export const never = () => assert.fail("this callback must not run");
 export const timesOut = { run: () => Promise.reject(new Error("timeout")), recover: () => NOT_FOUND };
 
-/** Starts a PostgreSQL with the schema for the tests of a file. */
-export async function postgres(): Promise<{ url: string; pool: pg.Pool }> {
+export const executor = (database: pg.Pool | pg.PoolClient): SqlExecutor => ({
+  queryText: async (text, values) =>
+    (await database.query({ text, values: [...values], rowMode: "array" })).rows[0]?.[0],
+});
+
+/** Starts a PostgreSQL with the schema for the tests of a file. `beforeStop` registers the closing of other pools. */
+export async function postgres(): Promise<{ url: string; pool: pg.Pool; beforeStop(close: () => unknown): void }> {
   const child = spawn(join(PACKAGE, "../../tests/effects/postgres.sh"), { stdio: ["pipe", "pipe", "inherit"] });
   const { value: url } = await createInterface(child.stdout)[Symbol.asyncIterator]().next();
   assert.ok(url, "PostgreSQL did not start");
   const pool = new pg.Pool({ connectionString: url }).on("error", console.error);
+  const closers: (() => unknown)[] = [() => pool.end()];
   after(async () => {
-    await pool.end();
+    await Promise.all(closers.map((close) => close()));
     child.stdin.end();
     await once(child, "exit");
   });
   await pool.query("CREATE TABLE orders (key text)");
-  return { url, pool };
+  return { url, pool, beforeStop: (close) => closers.push(close) };
 }
 
 export async function claimed(client: Claimlock, key = unique("key"), json = 1): Promise<Claim> {
@@ -80,11 +96,44 @@ export function testDriver<D extends Database>(
     assert.equal(await count(claim.key), 1);
   });
 
+  for (const moment of ["during", "after"]) {
+    test(`${name}: one order if a callback writes ${moment} a sibling's rollback`, async () => {
+      const claim = await claimed(w.client);
+      const [started, resume] = [gate(), gate()];
+      let step: Promise<unknown> = Promise.resolve();
+      const first = transaction((tx) => {
+        step = claim.once(tx, "order", async () => {
+          started.open();
+          await resume.opened;
+          await execute(tx, `INSERT INTO orders VALUES ('${claim.key}')`);
+        });
+        if (moment === "during") {
+          void started.opened.then(() => setImmediate(resume.open));
+        }
+        return Promise.all([step, started.opened.then(timesOut.run)]);
+      });
+      await assert.rejects(first, /timeout/);
+      resume.open();
+      await assert.rejects(step);
+      await transaction((tx) => order(claim, tx));
+      assert.equal(await count(claim.key), 1);
+    });
+  }
+
+  test(`${name}: a driver's error is unchanged`, async () => {
+    const claim = await claimed(w.client);
+    const readOnly = transaction(async (tx) => {
+      await execute(tx, "SET TRANSACTION READ ONLY");
+      await order(claim, tx);
+    });
+    await assert.rejects(readOnly, (error) => !(error instanceof ClaimlockError) && /25006/.test(inspect(error)));
+  });
+
   test(`${name}: no commit after a failed callback`, async () => {
     const claim = await claimed(w.client);
     await assert.rejects(
       transaction((tx) => claim.once(tx, "order", timesOut.run).catch(() => {})),
-      /cannot commit/,
+      (error) => /cannot commit/.test(inspect(error)),
     );
   });
 

@@ -8,9 +8,9 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 import type { PrismaDatabase } from "../../src/effects.js";
-import { claimed, postgres, testDriver } from "../effects/support.js";
+import { claimed, never, postgres, testDriver } from "../effects/support.js";
 import { PACKAGE } from "../support.js";
-import { gate, world } from "../web/support.js";
+import { world } from "../web/support.js";
 
 const cwd = mkdtempSync(join(tmpdir(), "claimlock-prisma-"));
 process.on("exit", () => rmSync(cwd, { recursive: true }));
@@ -33,20 +33,13 @@ testDriver<PrismaDatabase>("Prisma", w, pool, {
   execute: (tx, statement) => tx.$queryRawUnsafe(statement),
 });
 
-test("Prisma: no write after a rollback", async () => {
+test("Prisma: its pool timeout names starvation, and leaves no intent", async () => {
+  const adapter = new PrismaPg({ connectionString: url, allowExitOnIdle: true, max: 1, connectionTimeoutMillis: 1000 });
+  const small = new PrismaClient({ adapter });
   const claim = await claimed(w.client);
-  const rolledBack = gate();
-  let step: Promise<unknown> = Promise.resolve();
-  const work = (tx: PrismaDatabase) =>
-    new Promise((_, timeOut) => {
-      step = claim.once(tx, "order", async () => {
-        timeOut(new Error("timeout"));
-        await rolledBack.opened;
-        await tx.$queryRawUnsafe("INSERT INTO orders VALUES ($1)", claim.key);
-      });
-    });
-  await assert.rejects(prisma.$transaction(work, { maxWait: 30_000, timeout: 30_000 }), /timeout/);
-  rolledBack.open();
-  await assert.rejects(step);
-  assert.equal((await pool.query("SELECT FROM orders WHERE key = $1", [claim.key])).rowCount, 0);
+  const call = () => claim.callOnce(small, "charge", { run: () => "paid", recover: never });
+  await assert.rejects(small.$transaction(call), /pool starvation/);
+  assert.equal((await pool.query("SELECT FROM claimlock_effects WHERE key = $1", [claim.key])).rowCount, 0);
+  assert.equal(await call(), "paid");
+  await small.$disconnect();
 });

@@ -4,13 +4,21 @@ import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
+import { recipes } from "../effects/recipes.js";
 import { PACKAGE } from "../support.js";
 import { extractExamples } from "../web/examples.js";
 
 const run = promisify(execFile);
 
-test("web examples type-check", async () => {
+test("web examples type-check", async (t) => {
   const folder = await extractExamples("ts");
+  t.after(() => rm(folder, { recursive: true }));
+  await checkTypes(folder);
+});
+
+test("step recipes type-check", () => checkTypes(recipes));
+
+async function checkTypes(folder: string): Promise<void> {
   const config = {
     extends: join(PACKAGE, "tsconfig.json"),
     compilerOptions: { composite: false, noEmit: true, noUnusedLocals: false, rootDir: folder },
@@ -21,6 +29,5 @@ test("web examples type-check", async () => {
     () => "",
     (error: { stdout: string }) => error.stdout,
   );
-  await rm(folder, { recursive: true });
   assert.equal(failure, "");
-});
+}

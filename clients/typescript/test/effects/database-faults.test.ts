@@ -1,0 +1,226 @@
+// What is specific to this client. tests/effects has the restarts and lost replies.
+import assert from "node:assert/strict";
+import { type TestContext, test } from "node:test";
+import { drizzle } from "drizzle-orm/node-postgres";
+import knex from "knex";
+import pg from "pg";
+import postgresJs from "postgres";
+import { transaction } from "../../conformance/transaction.js";
+import { type Database, type ExternalCall, NOT_FOUND, type SqlExecutor } from "../../src/effects.js";
+import { CallPending, Claimlock, NoEffect } from "../../src/index.js";
+import { pause, runScript, unique, until } from "../support.js";
+import { world } from "../web/support.js";
+import { recipe } from "./recipes.js";
+import { claimed, executor, never, postgres } from "./support.js";
+
+const { knexExecutor } = await recipe("executors");
+const { url, pool } = await postgres();
+const w = world();
+const warnings: string[] = [];
+process.on("warning", ({ message }) => warnings.push(message));
+const warningsFor = (reference: string) => warnings.filter((message) => message.includes(reference));
+const statementIn = (text: string) => /SELECT claimlock_resolve_unsent\(.*?\);/.exec(text)?.[0] ?? assert.fail(text);
+
+const pays = { run: () => "paid", recover: () => NOT_FOUND };
+const count = async (table: string, key: string) =>
+  (await pool.query(`SELECT FROM claimlock_${table} WHERE key = $1`, [key])).rowCount;
+const disconnected = () => Object.assign(new Error("write EPIPE"), { code: "EPIPE" });
+
+async function attempt(database: Database, key: string, call: ExternalCall<unknown> = pays, client = w.client) {
+  await using claim = await claimed(client, key);
+  return await claim.callOnce(database, "charge", call);
+}
+
+function smallPool(t: TestContext, config: pg.PoolConfig = {}): pg.Pool {
+  const small = new pg.Pool({ connectionString: url, max: 1, ...config });
+  t.after(() => small.end());
+  return small;
+}
+
+/** A single connection. With `losesIntent`, it closes after its first statement has committed. */
+async function connection(t: TestContext, options: { losesIntent?: boolean } = {}): Promise<pg.Client> {
+  const client = new pg.Client(url).on("error", () => {});
+  await client.connect();
+  t.after(() => client.end());
+  if (options.losesIntent) {
+    const query = client.query.bind(client);
+    const lose = async (config: pg.QueryConfig) => {
+      await query(config);
+      await client.end();
+      throw disconnected();
+    };
+    t.mock.method(client, "query", lose, { times: 1 });
+  }
+  return client;
+}
+
+/** Loses the reply to every intent, and fails all other statements, while `isDown`. */
+function flaky(failure: () => Error = disconnected) {
+  const state = { isDown: true, withdrawing: 0, mostWithdrawing: 0 };
+  const database: SqlExecutor = {
+    async queryText(statement, parameters) {
+      if (statement.includes("withdraw")) {
+        state.mostWithdrawing = Math.max(state.mostWithdrawing, ++state.withdrawing);
+        await pause(5);
+        state.withdrawing--;
+      }
+      if (state.isDown && !statement.includes("intend")) {
+        throw failure();
+      }
+      const reply = await executor(pool).queryText(statement, parameters);
+      return state.isDown ? Promise.reject(disconnected()) : reply;
+    },
+  };
+  return { state, database };
+}
+
+test("a closed connection logs a statement that matches only its invocation", async (t) => {
+  const claim = await claimed(w.client);
+  await assert.rejects(claim.callOnce(await connection(t, { losesIntent: true }), "charge", pays), /EPIPE/);
+  await claim.abandon("unknown");
+  const statement = statementIn(warningsFor(claim.reference("charge")).join());
+  assert.ok(!statement.includes(claim.key));
+  await using other = new Claimlock({ endpoint: w.service.endpoint });
+  await assert.rejects(attempt(pool, claim.key, pays, other), CallPending);
+  await pool.query(statement);
+  const run = async () => {
+    await pool.query(statement).catch((error) => assert.equal(error.code, "CL011"));
+    return count("pending", claim.key);
+  };
+  assert.equal(await attempt(pool, claim.key, { run, recover: never }, other), 1);
+});
+
+test("the next attempt sends the late writes of a closed connection", async (t) => {
+  const key = unique("key");
+  await assert.rejects(attempt(await connection(t, { losesIntent: true }), key), /EPIPE/);
+  for (const result of [() => Promise.reject(new NoEffect("refused")), () => "paid"]) {
+    const client = await connection(t);
+    const run = () => client.end().then(result);
+    await assert.rejects(attempt(client, key, { run, recover: never }), CallPending);
+    assert.equal(await count("pending", key), 1);
+  }
+  assert.equal(await attempt(await connection(t), key, { run: never, recover: never }), "paid");
+});
+
+test("an executor's withdrawals are retried one at a time", async () => {
+  const { state, database } = flaky();
+  const keys = Array.from({ length: 5 }, () => unique("key"));
+  await Promise.all(keys.map((key) => assert.rejects(attempt(database, key), /EPIPE/)));
+  const pending = () => Promise.all(keys.map((key) => count("pending", key)));
+  assert.deepEqual(await pending(), [1, 1, 1, 1, 1]);
+  state.isDown = false;
+  await until("all are withdrawn", async () => !(await pending()).includes(1));
+  assert.equal(state.mostWithdrawing, 1);
+});
+
+for (const [code, expected] of [
+  ["42501", /claimlock_resolve_unsent/],
+  ["42883", /may stay pending.*claimlock schema/],
+] as const) {
+  test(`a withdrawal that fails with ${code} is logged`, async () => {
+    const { database } = flaky(() => new Error("wrapper", { cause: { code } }));
+    await using claim = await claimed(w.client);
+    await assert.rejects(claim.callOnce(database, "charge", pays), /EPIPE/);
+    await until("it is logged", () => warningsFor(claim.reference("charge")).length > 0);
+    assert.match(warningsFor(claim.reference("charge")).join(), expected);
+  });
+}
+
+test("closing the client makes a last try", async () => {
+  const { state, database } = flaky();
+  const [client, key] = [new Claimlock({ endpoint: w.service.endpoint }), unique("key")];
+  await assert.rejects(attempt(database, key, pays, client), /EPIPE/);
+  state.isDown = false;
+  await client.close();
+  assert.equal(await count("pending", key), 0);
+});
+
+for (const ending of ["", "await claimlock().close(); process.exit();"]) {
+  test(`a process ${ending ? "that closes its client" : "without work"} logs its withdrawals and exits`, async () => {
+    const script = `
+      const database = { queryText: () => Promise.reject(new Error("down")) };
+      const work = (claim) => claim.callOnce(database, "charge", { run() {}, recover() {} });
+      await claimlock().idempotent({ key: "${unique("key")}" }, work).catch(() => {});`;
+    const { code, err } = await runScript(w.service, script + ending);
+    assert.deepEqual([code, err.match(/claimlock_resolve_unsent/g)?.length], [0, 1], err);
+  });
+}
+
+const wrappers = { "node-postgres": (small: pg.Pool) => small, Drizzle: (small: pg.Pool) => drizzle(small) };
+for (const [name, wrap] of Object.entries(wrappers)) {
+  test(`${name}: 20 requests that call inside their transactions all end`, async (t) => {
+    const small = smallPool(t, { max: 10 });
+    const database = wrap(small);
+    const keys = Array.from({ length: 20 }, () => unique("key"));
+    const call = { ...pays, starvationTimeout: 100 };
+    const request = (key: string) => transaction(small, () => attempt(database, key, call)).catch(String);
+    const results = await Promise.all(keys.map(request));
+    assert.ok(results.some((result) => result !== "paid"));
+    for (const [index, key] of keys.entries()) {
+      if (results[index] !== "paid") {
+        assert.match(String(results[index]), /pool starvation/);
+        assert.equal(await attempt(small, key), "paid");
+      }
+    }
+  });
+}
+
+/** A pool whose only connection is taken, the function that returns it, the call's options, and the expected error. */
+type Starved = [Database, () => unknown, { starvationTimeout?: number }, object];
+const STARVATION = { kind: "UNAVAILABLE", reason: "POOL_STARVATION", message: /pool starvation.*pool of its own/ };
+const starved: Record<string, (t: TestContext) => Promise<Starved>> = {
+  "node-postgres with its own limit": async (t) => {
+    const small = smallPool(t, { connectionTimeoutMillis: 1000 });
+    return [small, (await small.connect()).release, {}, { message: /pool starvation: timeout exceeded when trying/ }];
+  },
+  "node-postgres": async (t) => {
+    const small = smallPool(t);
+    return [small, (await small.connect()).release, { starvationTimeout: 100 }, STARVATION];
+  },
+  "an executor": async (t) => {
+    const small = smallPool(t);
+    return [executor(small), (await small.connect()).release, { starvationTimeout: 100 }, STARVATION];
+  },
+  "postgres.js": async (t) => {
+    const sql = postgresJs(url, { max: 1 });
+    t.after(() => sql.end());
+    return [sql, (await sql.reserve()).release, { starvationTimeout: 100 }, STARVATION];
+  },
+  "Knex with its own limit": async (t) => {
+    const db = knex({ client: "pg", connection: url, pool: { min: 0, max: 1 }, acquireConnectionTimeout: 1000 });
+    t.after(() => db.destroy());
+    const tx = await db.transaction();
+    return [knexExecutor(db), () => tx.commit(), {}, { name: "KnexTimeoutError", message: /pool starvation/ }];
+  },
+};
+for (const [name, starve] of Object.entries(starved)) {
+  test(`${name}: starvation sends nothing, and frees a late connection`, async (t) => {
+    const [database, release, options, expected] = await starve(t);
+    const key = unique("key");
+    await assert.rejects(attempt(database, key, { ...options, run: never, recover: never }), expected);
+    await release();
+    assert.equal(await attempt(database, unique("key")), "paid");
+    assert.equal(await count("effects", key), 0);
+  });
+}
+
+test("a queue that moves outlasts the pool's own limit", async (t) => {
+  const small = smallPool(t, { connectionTimeoutMillis: 1500 });
+  await small.query("SELECT");
+  // Only callOnce is subject to the limit, so that the queue in front of it stays long.
+  small.options.connectionTimeoutMillis = 0;
+  const queue = Array.from({ length: 20 }, () => small.query("SELECT pg_sleep(0.1)"));
+  small.options.connectionTimeoutMillis = 1500;
+  assert.equal(await attempt(small, unique("key")), "paid");
+  await Promise.all(queue);
+});
+
+test("recording a result outlasts both limits", async (t) => {
+  const small = smallPool(t);
+  const run = async () => {
+    setTimeout((await small.connect()).release, 500);
+    small.options.connectionTimeoutMillis = 100;
+    return "paid";
+  };
+  assert.equal(await attempt(small, unique("key"), { run, recover: never, starvationTimeout: 100 }), "paid");
+});
