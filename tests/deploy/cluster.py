@@ -9,7 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from support import attempt, daemon, eventually, free_port, run
+from harness import free_port
+from support import attempt, daemon, eventually, run
 
 ISSUER = "https://kubernetes.default.svc.cluster.local"
 

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from support import daemon, free_port, run
+from harness import free_port
+from support import daemon, run
 
 
 def create_certificates(directory: Path) -> Path:

@@ -2,14 +2,14 @@
 
 import os
 import re
-import socket
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
+
+from harness import until
 
 ROOT = Path(__file__).parents[2]
 T = TypeVar("T")
@@ -27,16 +27,7 @@ def run(*argv: str | Path, **options: Any) -> str:
 
 
 def eventually(what: str, check: Callable[[], T]) -> T:
-    deadline = time.monotonic() + 120
-    while not (result := check()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.1)
-    return result
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    return until(check, what=what, within=120)
 
 
 def code_blocks(page: str, language: str) -> list[str]:

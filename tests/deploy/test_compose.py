@@ -3,8 +3,9 @@
 import json
 import os
 
+from harness import free_port
 from stores import postgres, redis
-from support import ROOT, daemon, free_port, once, run, wait_until_ready
+from support import ROOT, daemon, once, run, wait_until_ready
 
 
 def test_the_server_works_with_the_stores_as_configured(tmp_path):

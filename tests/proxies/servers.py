@@ -3,7 +3,6 @@
 import re
 import socket
 import subprocess
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import grpc
 from claimlock.testing import Service, start_claimlock
+from harness import free_port, until
 
 ROOT = Path(__file__).parents[2]
 NGINX_MAIN = """
@@ -36,15 +36,7 @@ PROXIES = {
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.1)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    until(condition, what=what, within=120)
 
 
 def is_listening(port: int) -> bool:

@@ -6,7 +6,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from servers import PROXIES, free_port, start_proxy, start_redis, start_replica
+from harness import free_port
+from servers import PROXIES, start_proxy, start_redis, start_replica
 
 
 @pytest.mark.parametrize("name", PROXIES)

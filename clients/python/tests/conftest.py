@@ -6,7 +6,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from claimlock import Claimlock
+
+from .shared.harness import until
 
 pytest_plugins = ["claimlock.testing.pytest_plugin", "pytester"]
 
@@ -55,7 +56,4 @@ def hurried(client: Claimlock, seconds: float = 0.3) -> Iterator[None]:
 
 def eventually(is_so: Callable[[], object], within: float = 20.0) -> None:
     """Polls a condition. The default limit is below the default lease, so lease expiry cannot satisfy it."""
-    until = time.monotonic() + within
-    while not is_so():
-        assert time.monotonic() < until, f"it is not so within {within} s"
-        time.sleep(0.01)
+    until(is_so, within=within, interval=0.01)

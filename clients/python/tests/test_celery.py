@@ -7,7 +7,6 @@ import importlib
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import uuid
@@ -32,6 +31,7 @@ from claimlock.celery import Postponed, current_claim, idempotent_task, locked_t
 from claimlock.testing import Proxy, Service
 
 from .conftest import eventually, hurried
+from .shared.harness import free_port
 
 HERE = Path(__file__).parent
 
@@ -43,8 +43,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         if os.environ.get("CI"):
             pytest.fail("there is no redis-server to be Celery's broker")
         pytest.skip("there is no redis-server to be Celery's broker")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     folder = tmp_path_factory.mktemp("broker")
     server = subprocess.Popen(
         [program, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(folder)],
@@ -294,7 +293,7 @@ def deliver(function: Any, task_id: str, **headers: Any) -> Any:
 
 @pytest.mark.parametrize("nested", [False, True])
 def test_outage_postpones(claimlock_proxy: Proxy, name: str, nested: bool) -> None:
-    claimlock_proxy.close()
+    claimlock_proxy.cut()
     with Claimlock(claimlock_proxy.endpoint) as client, hurried(client, 0.05):
         for protect in (idempotent_task(on_lease_over="take_over", client=client), locked_task(name, client=client)):
             work = protect(lambda: None)

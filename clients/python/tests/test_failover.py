@@ -22,6 +22,7 @@ from claimlock.v1 import coordination_pb2_grpc
 
 from .conftest import eventually
 from .operator_ import waiters
+from .shared.harness import free_port
 
 A, B, REFUSING = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 
@@ -47,7 +48,7 @@ class Replica(coordination_pb2_grpc.CoordinationServiceServicer):
 
 @pytest.fixture
 def replicas() -> Iterator[dict[str, Replica]]:
-    first = Replica(A, 0)
+    first = Replica(A, free_port())
     both = {A: first, B: Replica(B, first.port)}
     yield both
     for replica in both.values():

@@ -20,6 +20,7 @@ from claimlock import CallFailed, Claimlock, Request, outcome
 from claimlock.testing import BinaryMissing, Proxy, find_binary, start_claimlock
 
 from .conftest import eventually, hurried
+from .shared.harness import free_port, until
 from .test_leases import on_the_stream
 
 
@@ -39,6 +40,36 @@ def test_data_survives_restart_and_crash(name: str) -> None:
         folder = service._directory
         assert service.log
     assert not folder.exists()
+
+
+def is_reserved(port: int) -> bool:
+    """Without ``SO_REUSEADDR``, binding conflicts whenever the kernel's choice of a port would."""
+    with socket.socket() as other:
+        try:
+            other.bind(("127.0.0.1", port))
+        except OSError:
+            return True
+        return False
+
+
+def test_ports_stay_reserved() -> None:
+    with start_claimlock() as service:
+        ports = [int(address.split(":")[1]) for address in (service.grpc_addr, service.http_addr)]
+        service.stop()
+        for port in (*ports, free_port()):
+            assert is_reserved(port)
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", port))
+    # The control. Another process could take one of the released ports by now.
+    assert not all(map(is_reserved, ports))
+
+
+def test_timed_out_wait_shows_its_evidence() -> None:
+    seen = ["first"]
+    with start_claimlock() as service:
+        eventually(lambda: "redis is available" in service.log)
+        with pytest.raises(AssertionError, match=r"(?s)last saw: False.*seen = \['first'\].*redis is available"):
+            until(lambda: len(seen) == 2, within=0)
 
 
 def test_server_pause_and_resume(name: str) -> None:

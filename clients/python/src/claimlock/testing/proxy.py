@@ -9,6 +9,8 @@ import threading
 import time
 from types import TracebackType
 
+from ._ports import reserve_port
+
 __all__ = ["Proxy"]
 
 
@@ -52,7 +54,8 @@ class Proxy:
         self._delay = 0.0
         self._links: set[_Link] = set()
         self._is_closed = False
-        self._listener = _bound(("127.0.0.1", 0))
+        self._port = contextlib.ExitStack()
+        self._listener = _bound(("127.0.0.1", reserve_port(self._port)))
         self._address: tuple[str, int] = self._listener.getsockname()
         self._listen()
 
@@ -118,6 +121,7 @@ class Proxy:
             self._is_closed = True
         self.cut()
         self._listener.close()
+        self._port.close()
 
     def _set(self, mode: _Mode, delay: float = 0.0, *, closes: bool = True) -> None:
         with self._changed:

@@ -10,8 +10,11 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
+
+from ._ports import reserve_port
 
 __all__ = ["BinaryMissing", "Service", "find_binary", "start_claimlock"]
 
@@ -76,9 +79,10 @@ class Service:
         # Keep the path short, because it contains the store's Unix socket.
         self._directory = Path(tempfile.mkdtemp(prefix="claimlock-"))
         self._process: subprocess.Popen[str] | None = None
-        self.grpc_addr = "127.0.0.1:0"
+        self._ports = ExitStack()
+        self.grpc_addr = f"127.0.0.1:{reserve_port(self._ports)}"
         """The gRPC address: ``host:port``."""
-        self.http_addr = "127.0.0.1:0"
+        self.http_addr = f"127.0.0.1:{reserve_port(self._ports)}"
         """The address for health checks and metrics: ``host:port``."""
         try:
             self.start()
@@ -174,6 +178,7 @@ class Service:
         """Stops the server and removes its directory."""
         self.resume()
         self.stop()
+        self._ports.close()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _end(self, how: signal.Signals) -> None:
