@@ -186,13 +186,8 @@ if [ -n "$no_rivals" ]; then
   skipped[etcd]=--no-rivals
 elif does locks one-caller contended; then
   if command -v etcd >/dev/null; then
-    free_port() {
-      local port=$((20000 + RANDOM % 10000))
-      while (: <"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done
-      echo "$port"
-    }
-    endpoint[etcd]=http://127.0.0.1:$(free_port)
-    peers=http://127.0.0.1:$(free_port)
+    endpoint[etcd]=http://127.0.0.1:$(scripts/reserve-port.sh $$)
+    peers=http://127.0.0.1:$(scripts/reserve-port.sh $$)
     etcd --data-dir "$dir/etcd" --logger zap --log-level error --log-outputs "$dir/etcd.log" \
       --listen-client-urls "${endpoint[etcd]}" --advertise-client-urls "${endpoint[etcd]}" \
       --listen-peer-urls "$peers" --initial-advertise-peer-urls "$peers" --initial-cluster "default=$peers" &

@@ -4,7 +4,7 @@
 #   benches/idle/run.sh BINARY [SERVER_FLAG...]
 #
 # SHARDS=3 uses a cluster, and --redis-calls-at-once=1 the key layout of a sharding proxy. KEYS and UNCERTAIN set the number of
-# completed and of uncertain claims, and WINDOW the seconds per measurement. Needs redis-server and python3.
+# completed and of uncertain claims, and WINDOW the seconds per measurement. Needs Linux and redis-server.
 set -euo pipefail
 shards=${SHARDS:-1} window=${WINDOW:-60} dir=$(mktemp -d) ports=()
 trap 'jobs -p | xargs kill; wait; rm -rf "$dir"' EXIT
@@ -13,7 +13,7 @@ soon() { # command
     echo "timed out waiting for: $*" >&2
     exit 1
 }
-free_port() { python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])'; }
+free_port() { "$(dirname "$0")/../../scripts/reserve-port.sh" $$; }
 serve() { # binary, flags
     : >"$dir/address"
     "$1" serve --redis-url "redis://127.0.0.1:${ports[0]}" --store-timeout 10s --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 "${@:2}" \

@@ -7,7 +7,7 @@ rm -rf "$copy"
 mkdir -p "$copy/clients" "$copy/tests/effects"
 cp -R "$root/clients/go" "$copy/clients"
 cp "$root/tests/effects/postgres.sh" "$copy/tests/effects"
-ln -s "$root/src" "$copy/src"
+ln -s "$root/src" "$root/scripts" "$copy"
 cd "$copy/clients/go"
 
 # A new release can need a newer Go.
