@@ -2,13 +2,13 @@ import assert from "node:assert/strict";
 import dns from "node:dns";
 import { once } from "node:events";
 import * as http2 from "node:http2";
-import { type AddressInfo, createServer, type Server } from "node:net";
+import type { AddressInfo, Server } from "node:net";
 import { describe, it, type TestContext } from "node:test";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { Claimlock, ClaimlockError, proto } from "../src/index.js";
 import { resolveSettings } from "../src/settings.js";
 import { Connection } from "../src/transport/connection.js";
-import { errorOf, pause, until } from "./support.js";
+import { errorOf, freePort, pause, until } from "./support.js";
 
 /** Listens on a loopback address until the test ends, and returns the port. */
 async function listen(context: TestContext, server: Server, host: string, port = 0): Promise<number> {
@@ -90,9 +90,7 @@ describe("connections", () => {
   });
 
   it("report why each address failed", async (context) => {
-    const server = createServer();
-    const port = await listen(context, server, "127.0.0.1");
-    server.close();
+    const port = await freePort();
     mockDns(context, ["127.0.0.1", "127.0.0.2"]);
     await using client = new Claimlock({
       endpoint: `http://claimlock.test:${port},http://missing.test`,

@@ -1,9 +1,9 @@
 import assert from "node:assert/strict";
-import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
+import { connect, createServer, type Server, type Socket } from "node:net";
 import { after, before, describe, it } from "node:test";
 import { Claimlock, ClaimlockError, LeaseLost, StoredResponse } from "../src/index.js";
 import { fixedTokens, TestProxy, type TestServer } from "../src/testing.js";
-import { errorOf, fired, pause, service, unique, until } from "./support.js";
+import { errorOf, fired, freePort, pause, service, unique, until } from "./support.js";
 
 describe("interrupted claims and locks", () => {
   let running: TestServer;
@@ -165,6 +165,7 @@ class Relay implements AsyncDisposable {
 
   static async start(upstream: string): Promise<Relay> {
     const relay = new Relay(new URL(upstream));
+    relay.#port = await freePort();
     await relay.comeBack();
     return relay;
   }
@@ -190,7 +191,6 @@ class Relay implements AsyncDisposable {
   async comeBack(): Promise<void> {
     this.#server = this.#listener();
     await new Promise<void>((resolve) => this.#server.listen(this.#port, "127.0.0.1", resolve));
-    this.#port = (this.#server.address() as AddressInfo).port;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

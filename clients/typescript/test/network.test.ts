@@ -8,7 +8,7 @@ import { Claimlock, ClaimlockError } from "../src/index.js";
 import { resolveSettings } from "../src/settings.js";
 import { TestProxy, type TestServer } from "../src/testing.js";
 import { Connection } from "../src/transport/connection.js";
-import { errorOf, pause, service, unique } from "./support.js";
+import { errorOf, freePort, pause, service, unique } from "./support.js";
 
 describe("network failures", () => {
   let running: TestServer;
@@ -75,9 +75,7 @@ describe("network failures", () => {
     assert.match(error.message, /CLAIMLOCK_ENDPOINT/);
     assert(performance.now() - since >= 600);
 
-    const closed = await TestProxy.start(running.endpoint);
-    const { endpoint } = closed;
-    await closed.close();
+    const endpoint = `http://127.0.0.1:${await freePort()}`;
     const nowhere = new Claimlock({ endpoint, callTimeout: 1000 });
     const refused = await errorOf(nowhere.tryLock("resource"));
     assert(refused instanceof ClaimlockError);

@@ -2,16 +2,26 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
+import { reservePort } from "../src/testing/ports.js";
 import { startClaimlock, type TestServer, type TestServerOptions } from "../src/testing.js";
 
 /** The package directory. */
 export const PACKAGE = fileURLToPath(new URL("../../", import.meta.url));
 const BUILT = fileURLToPath(new URL("../../../../target/debug/claimlock", import.meta.url));
+/** The servers that this process has started. */
+const servers: TestServer[] = [];
 
 /** Starts a server from `CLAIMLOCK_BIN`, or from the binary built in this repository. */
-export function service(options: TestServerOptions = {}): Promise<TestServer> {
+export async function service(options: TestServerOptions = {}): Promise<TestServer> {
   const command = process.env.CLAIMLOCK_BIN || (existsSync(BUILT) ? BUILT : undefined);
-  return startClaimlock({ command, timeout: 60_000, ...options });
+  const server = await startClaimlock({ command, timeout: 60_000, ...options });
+  servers.push(server);
+  return server;
+}
+
+/** A port that stays reserved until this process exits. It refuses connections while no server listens on it. */
+export async function freePort(): Promise<number> {
+  return (await reservePort()).port;
 }
 
 let names = 0;
@@ -26,15 +36,32 @@ export function pause(milliseconds: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, milliseconds));
 }
 
-/** Polls a condition. The default limit is below the default lease, so lease expiry cannot satisfy it. */
-export async function until(what: string, isSo: () => boolean | Promise<boolean>, limit = 20_000): Promise<void> {
+/**
+ * Polls until `read` returns a truthy value. The default limit is below the default lease, so lease expiry cannot
+ * satisfy it.
+ */
+export async function eventually<T>(
+  what: string,
+  read: () => T | Promise<T>,
+  limit = 20_000,
+): Promise<Exclude<T, false | undefined>> {
   const giveUp = performance.now() + limit;
-  while (!(await isSo())) {
-    if (performance.now() > giveUp) {
-      throw new Error(`not within ${limit} ms: ${what}`);
+  for (;;) {
+    const seen = await read();
+    if (seen) {
+      return seen as Exclude<T, false | undefined>;
     }
-    await pause(20);
+    if (performance.now() > giveUp) {
+      const logs = servers.slice(-3).map((server) => `\nlog of ${server.endpoint}:\n${server.log.slice(-4000)}`);
+      throw new Error(`not within ${limit} ms: ${what}\nlast saw ${seen} from ${read}${logs.join("")}`);
+    }
+    await pause(10);
   }
+}
+
+/** {@link eventually} for a condition. */
+export async function until(what: string, isSo: () => boolean | Promise<boolean>, limit?: number): Promise<void> {
+  await eventually(what, isSo, limit);
 }
 
 /** Resolves with the reason when a signal aborts. */

@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
+import { type ReservedPort, reservePort } from "./ports.js";
 
 /** Options for {@link startClaimlock}. */
 export interface TestServerOptions {
@@ -51,7 +52,7 @@ const STARTUP_LINE = /gRPC on (\S+) and HTTP on (\S+)/;
  */
 export async function startClaimlock(options: TestServerOptions = {}): Promise<TestServer> {
   const directory = await mkdtemp(join(tmpdir(), "claimlock-"));
-  const server = new ServerProcess(options, directory);
+  const server = new ServerProcess(options, directory, await reservePort(), await reservePort());
   try {
     await server.startAgain();
     return server;
@@ -64,15 +65,19 @@ export async function startClaimlock(options: TestServerOptions = {}): Promise<T
 class ServerProcess implements TestServer {
   readonly #options: TestServerOptions;
   readonly #directory: string;
+  readonly #ports: readonly ReservedPort[];
   #running: { child: ChildProcess; closed: Promise<string> } | undefined;
   #wasKilled = false;
-  #grpc = "127.0.0.1:0";
-  #http = "127.0.0.1:0";
+  #grpc: string;
+  #http: string;
   #log = "";
 
-  constructor(options: TestServerOptions, directory: string) {
+  constructor(options: TestServerOptions, directory: string, grpc: ReservedPort, http: ReservedPort) {
     this.#options = options;
     this.#directory = directory;
+    this.#ports = [grpc, http];
+    this.#grpc = `127.0.0.1:${grpc.port}`;
+    this.#http = `127.0.0.1:${http.port}`;
   }
 
   get endpoint(): string {
@@ -89,21 +94,6 @@ class ServerProcess implements TestServer {
 
   async startAgain(): Promise<void> {
     const deadline = performance.now() + (this.#options.timeout ?? TIMEOUT);
-    for (;;) {
-      try {
-        await this.#start(deadline);
-        return;
-      } catch (error) {
-        // Another connection may briefly be using the previous port.
-        if (this.#grpc.endsWith(":0") || performance.now() > deadline) {
-          throw error;
-        }
-        await setTimeout(POLL_INTERVAL);
-      }
-    }
-  }
-
-  async #start(deadline: number): Promise<void> {
     const { command = process.env.CLAIMLOCK_BIN || "claimlock", args = [] } = this.#options;
     const addresses = [
       "--grpc-addr",
@@ -155,7 +145,7 @@ class ServerProcess implements TestServer {
       await this.#end("SIGKILL");
       throw new Error(`${command} serve ${started}\n${this.#log}`);
     }
-    // Restarts reuse these addresses.
+    // `args` may have overridden them.
     this.#grpc = started[1] ?? this.#grpc;
     this.#http = started[2] ?? this.#http;
     while (!(await isReady(this.#http))) {
@@ -181,6 +171,9 @@ class ServerProcess implements TestServer {
       await this.startAgain();
     }
     await this.shutDown();
+    for (const port of this.#ports) {
+      port.release();
+    }
     await rm(this.#directory, { recursive: true, force: true, maxRetries: 10, retryDelay: 100 });
   }
 

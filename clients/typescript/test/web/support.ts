@@ -4,10 +4,11 @@ import { once } from "node:events";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
 import { after, before } from "node:test";
-import { setTimeout as rest } from "node:timers/promises";
 import { Claimlock } from "../../src/index.js";
 import type { TestServer } from "../../src/testing.js";
 import { service as start } from "../support.js";
+
+export { eventually } from "../support.js";
 
 /** A received response. */
 export interface Answer {
@@ -114,19 +115,6 @@ export function kindOf(answer: Answer): string {
   const problem = JSON.parse(answer.text);
   assert.equal(problem.status, answer.status);
   return problem.type.replace("https://claimlock.io/problems/", "");
-}
-
-/** Polls until the condition holds. */
-export async function eventually<T>(what: string, look: () => T | Promise<T>): Promise<Exclude<T, false | undefined>> {
-  const until = performance.now() + 20_000;
-  for (;;) {
-    const found = await look();
-    if (found) {
-      return found as Exclude<T, false | undefined>;
-    }
-    assert.ok(performance.now() < until, `not in time: ${what}`);
-    await rest(10);
-  }
 }
 
 /** A promise and the function that resolves it. */
