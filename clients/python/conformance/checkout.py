@@ -29,7 +29,7 @@ pool = AsyncConnectionPool(
     max_size=int(os.environ.get("POOL_SIZE", 20)),
     # Restarts the reconnection backoff, which would otherwise grow to many seconds.
     reconnect_timeout=1,
-    reconnect_failed=lambda pool: pool.check(),
+    reconnect_failed=AsyncConnectionPool.check,
     open=False,
 )
 provider = httpx.AsyncClient(

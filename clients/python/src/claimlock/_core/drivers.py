@@ -154,8 +154,17 @@ async def _session_async(session: Any, statement: str, parameters: Sequence[str]
 
 
 def _sqlalchemy_pooled(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
-    with connection.begin():
-        return _sqlalchemy(connection, statement, parameters)
+    try:
+        value = _sqlalchemy(connection, statement, parameters)
+        connection.commit()
+    except BaseException:
+        try:
+            connection.rollback()
+        except Exception as error:
+            # After a signal, the statement is still running. This error must not replace the signal's.
+            connection.invalidate(error)
+        raise
+    return value
 
 
 async def _sqlalchemy_pooled_async(connection: Any, statement: str, parameters: Sequence[str]) -> Any:

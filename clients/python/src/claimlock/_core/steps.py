@@ -52,7 +52,7 @@ def decode(text: str, types: str | None) -> Any:
 
 
 class Step(Use):
-    """One call of ``once`` or ``call_once``."""
+    """One call of ``once``, and the base of ``CallStep``."""
 
     def __init__(self, ref: HandleRef[ClaimCore], name: str, *, is_async: bool) -> None:
         super().__init__(name)
