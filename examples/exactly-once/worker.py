@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import psycopg
 from claimlock import NOT_FOUND, Claim, Claimlock, InFlight, LeaseLost, Request
+from psycopg_pool import ConnectionPool
 
 
 class Bank:
@@ -36,13 +37,13 @@ def receipt(order: int) -> str:
 
 def with_steps(claim: Claim) -> str:
     charge = claim.call_once(
-        db,
+        calls,
         "charge",
         run=lambda reference: bank.charge(claim.key, reference),
         recover=lambda reference: bank.find(reference) or NOT_FOUND,
     )
     with db.transaction():
-        order = claim.once(db, "order", lambda tx: insert_order(tx, claim.key, charge))
+        order = claim.once(db, "order", lambda tx: insert_order(tx, claim.key, charge), idle_timeout=60)
     return receipt(order)
 
 
@@ -52,7 +53,8 @@ def without_steps(claim: Claim) -> str:
 
 url, mode = sys.argv[1:]
 bank = Bank(url)
-with Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
+# call_once gets a small pool of its own. The client closes first, because it may still have writes to finish.
+with ConnectionPool(url, min_size=1) as calls, Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
     print("ready", flush=True)
     while row := db.execute("SELECT key FROM queue ORDER BY random() LIMIT 1").fetchone():
         # The order stays queued for a retry.

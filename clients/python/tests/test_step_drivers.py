@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sqlite3
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from decimal import Decimal
@@ -27,7 +28,10 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-from claimlock import CallPending, LeaseLost, LockMode, Request, UsageError
+from claimlock import CallPending, ClaimlockError, InFlight, LeaseLost, LockMode, Mismatch, Request, UsageError
+from claimlock._core import drivers
+from claimlock._core.coroutines import block
+from claimlock._core.database import Database
 from claimlock._core.deferred import resolve
 
 from .test_readme import run as run_readme
@@ -75,7 +79,9 @@ async def with_sqlalchemy(create_engine, sessionmaker, dialect, url):
 async def with_django(url):
     options = psycopg.conninfo.conninfo_to_dict(url)
     settings = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
-    connection = django.db.connections["steps"] = django.db.ConnectionHandler({"default": settings})["default"]
+    connection = django.db.connections["steps"] = django.db.ConnectionHandler({"default": {}, "steps": settings})[
+        "steps"
+    ]
 
     @contextmanager
     def begin():
@@ -96,14 +102,25 @@ class AsyncpgExecutor:
         return rows[0][0] if rows else None
 
 
-async def with_executor(url):
+async def with_asyncpg(wrap, url):
     @asynccontextmanager
     async def begin():
         async with pool.acquire() as connection, connection.transaction():
-            yield AsyncpgExecutor(connection)
+            yield wrap(connection)
 
     async with asyncpg.create_pool(url, min_size=1) as pool:
-        yield begin, AsyncpgExecutor(pool), lambda tx, key: tx.db.execute(INSERT % "$1", key)
+        yield begin, wrap(pool), lambda tx, key: getattr(tx, "db", tx).execute(INSERT % "$1", key)
+
+
+async def with_asyncpg_connection(url):
+    @asynccontextmanager
+    async def begin():
+        async with connection.transaction():
+            yield connection
+
+    connection = await asyncpg.connect(url)
+    yield begin, connection, lambda tx, key: tx.execute(INSERT % "$1", key)
+    await connection.close()
 
 
 DRIVERS = {
@@ -115,7 +132,9 @@ DRIVERS = {
     "async-session": partial(with_sqlalchemy, create_async_engine, async_sessionmaker, "asyncpg"),
     "async-connection": partial(with_sqlalchemy, create_async_engine, None, "psycopg"),
     "django": with_django,
-    "async-executor": with_executor,
+    "async-executor": partial(with_asyncpg, AsyncpgExecutor),
+    "asyncpg-pool": partial(with_asyncpg, lambda db: db),
+    "asyncpg-connection": with_asyncpg_connection,
 }
 
 
@@ -149,6 +168,8 @@ async def app(request, anyio_backend, postgres, db, claimlock_client, name, monk
             attempt=attempt,
             begin=lambda: entered(begin()),
             pool=pool,
+            execute=lambda tx, statement: Database(tx, is_async=is_async).query(statement),
+            is_async=is_async,
             work=work_async if is_async else work,
             orders=lambda: db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount,
         )
@@ -174,6 +195,48 @@ class TestDriver:
                 await resolve(claim.once(tx, "order", app.work))
             await resolve(claim.complete())
         assert app.orders() == 1
+
+    async def test_rollback_during_the_callback(self, app):
+        def work(tx):
+            tx.rollback() if "sqlalchemy" in type(tx).__module__ else block(app.execute(tx, "ROLLBACK"))
+            return app.work(tx)
+
+        async def work_async(tx):
+            await (tx.rollback() if "sqlalchemy" in type(tx).__module__ else app.execute(tx, "ROLLBACK"))
+            return await app.work(tx)
+
+        async with app.attempt() as claim:
+            with pytest.raises((UsageError, sqlalchemy.exc.InvalidRequestError)):
+                async with app.begin() as tx:
+                    await resolve(claim.once(tx, "order", work_async if app.is_async else work))
+        assert app.orders() == 0
+
+    @pytest.mark.parametrize(
+        ("other", "own", "error", "state"),
+        [
+            ("UPDATE claimlock_effects SET request = '' WHERE key = %s", None, Mismatch, "CL010"),
+            ("SELECT FROM claimlock_effects WHERE key = %s FOR UPDATE", None, InFlight, "55P03"),
+            ("UPDATE claimlock_effects SET tries = 1 WHERE key = %s", None, UsageError, "CL011"),
+            (None, "SET LOCAL search_path = ''", UsageError, "42883"),
+            (None, "SET TRANSACTION READ ONLY", Exception, "25006"),
+        ],
+        ids=["mismatch", "in flight", "usage", "missing schema", "driver"],
+    )
+    async def test_errors(self, app, db, name, other, own, error, state):
+        async with app.attempt() as claim, app.begin() as tx:
+            await resolve(claim.once(tx, "order", app.work))
+        if error is InFlight:
+            db.execute("BEGIN")
+        if other:
+            db.execute(other, [name])
+        async with app.attempt() as claim:
+            with pytest.raises(error) as raised:
+                async with app.begin() as tx:
+                    if own:
+                        await app.execute(tx, own)
+                    await resolve(claim.once(tx, "order", app.work))
+        assert drivers.sqlstate(raised.value) == state
+        assert isinstance(raised.value, ClaimlockError) == (error is not Exception)
 
     async def test_wrong_connection(self, app, name):
         work = Mock(return_value=1)
@@ -212,7 +275,9 @@ class TestDriver:
         assert app.orders() == 1
 
 
-@pytest.fixture(params=["psycopg", "psycopg-savepoint", "connection", "session", "session-savepoint"])
+@pytest.fixture(
+    params=["psycopg", "psycopg-savepoint", "connection", "session", "session-savepoint", "asyncpg_session"]
+)
 async def shared(request, anyio_backend, postgres, name):
     """A connection that outlives its transactions, a way to begin one, and a way to insert an order."""
     kind, _, is_nested = request.param.partition("-")
@@ -221,9 +286,10 @@ async def shared(request, anyio_backend, postgres, name):
             tx = await stack.enter_async_context(await psycopg.AsyncConnection.connect(postgres, autocommit=True))
             begin, insert = tx.transaction, partial(tx.execute, INSERT, [name])
         else:
-            engine = create_async_engine(postgres.replace("postgresql", "postgresql+psycopg"))
+            dialect = "asyncpg" if "asyncpg" in kind else "psycopg"
+            engine = create_async_engine(postgres.replace("postgresql", f"postgresql+{dialect}"))
             stack.push_async_callback(engine.dispose)
-            tx = await stack.enter_async_context(AsyncSession(engine) if kind == "session" else engine.connect())
+            tx = await stack.enter_async_context(AsyncSession(engine) if "session" in kind else engine.connect())
             begin, insert = (
                 tx.begin_nested if is_nested else tx.begin,
                 partial(tx.execute, sqlalchemy.insert(Order).values(key=name)),
@@ -270,6 +336,63 @@ async def test_callback_outlives_its_transaction(async_claimlock_client, db, sha
         with pytest.raises(UsageError):
             await step
     assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 1, "only the other code's order commits"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("kind", "when", "how"),
+    [
+        *itertools.product(
+            ["connection", "savepoint", "pooled", "executor"],
+            ["begin", "statement", "idle", "next transaction"],
+            ["execute"],
+        ),
+        *itertools.product(["connection", "unguarded"], ["idle"], ["prepared", "copy"]),
+    ],
+)
+async def test_asyncpg_sibling_fails(async_claimlock_client, postgres, db, name, kind, when, how, monkeypatch):
+    if kind == "unguarded":
+        monkeypatch.setattr("claimlock._core.asyncpg_guard._attach", Mock())
+    fail, resume, steps = asyncio.Event(), asyncio.Event(), []
+
+    async def order(_):
+        insert = {
+            "execute": partial(connection.execute, INSERT % "$1", name),
+            "prepared": partial((await connection.prepare(INSERT % "$1")).fetch, name),
+            "copy": partial(connection.copy_records_to_table, "orders", records=[[name]], columns=["key"]),
+        }[how]
+        fail.set()
+        await (connection.execute("SELECT pg_sleep(0.05)") if when == "statement" else resume.wait())
+        await insert()
+
+    async def sibling():
+        if when != "begin":
+            await fail.wait()
+        raise TimeoutError
+
+    async def work(claim, *siblings):
+        tx = AsyncpgExecutor(connection) if kind in ("executor", "unguarded") else connection
+        async with connection.transaction():
+            steps.append(asyncio.ensure_future(claim.once(tx, "order", order)))
+            await asyncio.gather(steps[-1], *siblings)
+
+    attempt = partial(async_claimlock_client.idempotent, Request(name, operation="order"))
+    async with AsyncExitStack() as stack:
+        if kind == "pooled":
+            pool = await stack.enter_async_context(asyncpg.create_pool(postgres, min_size=1))
+            connection = await stack.enter_async_context(pool.acquire())
+        else:
+            stack.push_async_callback((connection := await asyncpg.connect(postgres)).close)
+        if kind == "savepoint":
+            await stack.enter_async_context(connection.transaction())
+        with pytest.raises(TimeoutError):
+            await attempt(lambda claim: work(claim, sibling()))
+        async with connection.transaction() if when == "next transaction" else AsyncExitStack():
+            resume.set()
+            with pytest.raises(UsageError):
+                await steps[0]
+        await attempt(work)
+    assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 1 + (kind == "unguarded")
 
 
 @pytest.mark.anyio
@@ -385,8 +508,9 @@ def test_refusals(claimlock_client, db, name):
 
 def test_readme(claimlock_service, claimlock_client, postgres, name):
     bank, insert = Mock(**{"charge.return_value": {"id": 1, "paid": True}}), Mock(return_value=7)
-    with ConnectionPool(postgres, min_size=1) as pool:
-        names = {"client": claimlock_client, "pool": pool, "bank": bank, "insert_order": insert, "write_report": Mock()}
+    with ConnectionPool(postgres, min_size=1) as pool, ConnectionPool(postgres, min_size=1) as calls:
+        names = {"client": claimlock_client, "pool": pool, "calls": calls, "bank": bank}
+        names |= {"insert_order": insert, "write_report": Mock()}
         example = run_readme("Effects that happen once", claimlock_service, name, **names)
         example["report"]()
         with pytest.raises(UsageError, match="fail_open"):

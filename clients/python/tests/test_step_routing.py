@@ -1,0 +1,120 @@
+"""once under an ORM that routes statements to several connections."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("psycopg")
+
+from .test_step_drivers import INSERT, Order, anyio_backend, app, db  # noqa: F401
+
+# isort: split
+import django.db.transaction
+import sqlalchemy
+from django.contrib.auth.models import Group
+from sqlalchemy import orm
+
+from claimlock import Request, UsageError
+
+# ruff: noqa: F811 (pytest finds the imported fixtures by name)
+
+
+class Audit(Order.registry.generate_base()):
+    __table__ = Order.__table__
+
+
+def routing_session(routing, reader, writer):
+    class Routing(orm.Session):
+        def get_bind(self, mapper=None, clause=None, **_):
+            return writer if self._flushing or getattr(clause, "is_dml", False) else reader
+
+    class Alternating(orm.Session):
+        engines = itertools.chain([writer], itertools.repeat(reader))
+
+        def get_bind(self, *_, **__):
+            return next(self.engines)
+
+    if routing == "binds":
+        return orm.Session(reader, binds={Order: writer})
+    return Routing() if routing == "get_bind" else Alternating()
+
+
+@pytest.mark.parametrize("routing", ["get_bind", "binds", "alternating"])
+@pytest.mark.parametrize("write", ["add", "insert", "text", "bulk"])
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_routed_write_is_refused(claimlock_client, engines, db, name, routing, write, is_connected):
+    reader, writer = engines
+    with_query = sqlalchemy.text(f"/* tag */ WITH new AS ({INSERT % ':key'} RETURNING id) SELECT * FROM new")
+    work = {
+        "add": lambda tx: tx.add(Order(key=name)),
+        "insert": lambda tx: tx.execute(sqlalchemy.insert(Order).values(key=name)),
+        "text": lambda tx: tx.connection({"bind": writer}).execute(with_query, {"key": name}),
+        "bulk": lambda tx: tx.bulk_insert_mappings(Order, [{"key": name}]),
+    }[write]
+    with claimlock_client.begin(Request(name)).claim as claim, routing_session(routing, reader, writer) as session:
+        if is_connected:
+            session.connection({"bind": writer})
+        with pytest.raises(UsageError, match="different connections"):
+            claim.once(session, "order", work)
+    assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 0
+
+
+def test_control(claimlock_client, engines, db, name, monkeypatch):
+    """Without the refusal, the write survives the loss of the record's connection, and the retry repeats it."""
+    monkeypatch.setattr("claimlock._core.routing_guard.SessionGuard.watch", lambda *_: None)
+    for _ in range(2):
+        with claimlock_client.begin(Request(name)).claim as claim, routing_session("get_bind", *engines) as session:
+            claim.once(session, "order", lambda tx: tx.add(Order(key=name)))
+            session.connection({"bind": engines[1]}).commit()
+            session.connection().invalidate()
+    assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 2
+
+
+@pytest.fixture
+def engines(postgres):
+    engines = [sqlalchemy.create_engine(postgres.replace("postgresql", "postgresql+psycopg")) for _ in range(2)]
+    yield engines
+    for engine in engines:
+        engine.dispose()
+
+
+def test_other_engine_serves_reads_and_writes_outside_the_step(claimlock_client, engines, db, name):
+    def work(tx):
+        tx.add(Order(key=name))
+        return len(tx.query(Audit).filter_by(key=name).with_for_update().all())
+
+    with claimlock_client.begin(Request(name)).claim as claim:
+        with orm.Session(engines[0], binds={Order: engines[0], Audit: engines[1]}) as session, session.begin():
+            session.add(Audit(key=name))
+            assert claim.once(session, "order", work) == 1
+            session.add(Audit(key=name))
+    assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 3
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("app", ["django"], indirect=True)
+@pytest.mark.parametrize("routed", ["every model", "one model"])
+async def test_django_router(app, routed, monkeypatch, caplog):
+    def db_for_write(model, **_):
+        return "default" if model is Group or routed == "every model" else "steps"
+
+    def work(tx):
+        return Group.objects.count(), Group.objects.create(name="routed").pk
+
+    monkeypatch.setattr(django.db.router, "routers", [SimpleNamespace(db_for_write=db_for_write)])
+    with django.db.transaction.atomic():
+        django.db.connection.cursor().execute(
+            "CREATE TABLE IF NOT EXISTS auth_group (id integer PRIMARY KEY, name text)"
+        )
+        async with app.attempt() as claim:
+            with pytest.raises(UsageError, match="'default'") if routed == "every model" else nullcontext():
+                async with app.begin() as tx:
+                    with django.db.transaction.atomic():
+                        claim.once(tx, "order", work)
+        is_written = Group.objects.filter(name="routed").exists()
+        assert is_written == ("a retry can repeat" in caplog.text) == (routed == "one model")
+        django.db.transaction.set_rollback(True)
