@@ -8,6 +8,7 @@ interface Diagnostics {
 
 interface DriverError extends Diagnostics {
   name?: string;
+  reason?: string;
   meta?: Diagnostics & { driverAdapterError?: { cause?: { originalCode?: string; originalMessage?: string } } };
 }
 
@@ -19,6 +20,7 @@ const TRANSIENT = /^(08|40|53|55|57|58|25006)/;
 const WRAPPED = ["cause", "original", "driverError", "nativeError"];
 const PRISMA_RAW_QUERY_FAILED = "P2010";
 const PRISMA_POOL_TIMEOUT = "P2024";
+export const POOL_STARVATION = "POOL_STARVATION";
 /** The error of node-postgres has neither a class nor a code. */
 export const PG_POOL_TIMEOUT = "timeout exceeded when trying to connect";
 
@@ -59,10 +61,11 @@ export function isTransient(error: unknown): boolean {
   return code === undefined || TRANSIENT.test(code);
 }
 
-/** Whether a pool's own time limit for a connection has passed, so that the statement was not sent. */
+/** Whether the wait for a pooled connection has timed out, so that the statement was not sent. */
 export function isPoolTimeout(error: unknown): boolean {
   return chainOf(error).some(
-    ({ code, name, message }) =>
+    ({ code, name, message, reason }) =>
+      reason === POOL_STARVATION ||
       code === PRISMA_POOL_TIMEOUT ||
       name === "SequelizeConnectionAcquireTimeoutError" ||
       // Knex uses the same class for a query's timeout.

@@ -17,6 +17,21 @@ export interface Driver {
   readonly isConnection: boolean;
 }
 
+export type PooledClient = PgDatabase & {
+  on(event: "error", listener: () => void): void;
+  off(event: "error", listener: () => void): void;
+  release(destroy?: boolean): void;
+};
+
+export interface PgPoolHandle {
+  readonly totalCount: number;
+  readonly idleCount: number;
+  readonly waitingCount: number;
+  readonly options?: { readonly max?: number; readonly connectionTimeoutMillis?: number };
+  connect(): Promise<PooledClient>;
+  on(event: "acquire" | "release", listener: () => void): void;
+}
+
 export function has(value: unknown, member: string): boolean {
   return Reflect.get(Object(value), member) !== undefined;
 }

@@ -1,42 +1,70 @@
 /**
- * Finds the node-postgres client behind an application's executor. A callback usually writes through its ORM and not
- * through the executor, so only that client sees both its statements and a ROLLBACK. node-postgres has no hook for this.
+ * Finds the node-postgres client or pool behind an application's executor. A callback usually writes through its ORM, so
+ * only that client sees both its statements and a ROLLBACK, and only that pool knows whether its queue moves.
+ * node-postgres has no hook for this, so two public methods are wrapped. Other callers pass straight through.
  */
 import { AsyncLocalStorage } from "node:async_hooks";
+import type { PgPoolHandle, PooledClient } from "./drivers.js";
 import type { PgDatabase } from "./types.js";
 
-const listener = new AsyncLocalStorage<(client: PgDatabase) => void>();
+/** Each is used at most once, because other code may inherit the async context. */
+interface Hooks {
+  /** Receives the client that sends the first statement of a `once`. */
+  onBegin?: ((client: PgDatabase) => void) | undefined;
+  /** Replaces the pool's `connect`. */
+  connect?: ((pool: PgPoolHandle) => Promise<PooledClient>) | undefined;
+}
+
+type ConnectCallback = (error: unknown, client: PooledClient | undefined, release: () => void) => void;
+
+const current = new AsyncLocalStorage<Hooks>();
 let installing: Promise<void> | undefined;
 
-/** Runs the statements of a `once`, and reports the client, if any, that sends the first. */
-export async function findingClient<T>(found: (client: PgDatabase) => void, statements: () => Promise<T>): Promise<T> {
+export async function withPgHooks<T>(hooks: Hooks, statements: () => Promise<T>): Promise<T> {
   installing ??= install();
   await installing;
-  let isFound = false;
-  return listener.run((client) => {
-    if (!isFound) {
-      isFound = true;
-      found(client);
-    }
-  }, statements);
+  try {
+    return await current.run(hooks, statements);
+  } finally {
+    hooks.onBegin = undefined;
+    hooks.connect = undefined;
+  }
+}
+
+function take<Name extends keyof Hooks>(name: Name): Hooks[Name] {
+  const hooks = current.getStore() ?? {};
+  const hook = hooks[name];
+  hooks[name] = undefined;
+  return hook;
 }
 
 /** Call it with the first argument of a client's `query`. */
 export function noteQuery(client: PgDatabase, query: unknown): void {
-  const found = listener.getStore();
-  if (found !== undefined && String(Object(query).text ?? query).includes("claimlock_begin(")) {
-    found(client);
+  if (current.getStore()?.onBegin && String(Object(query).text ?? query).includes("claimlock_begin(")) {
+    take("onBegin")?.(client);
   }
 }
 
 async function install(): Promise<void> {
   try {
-    const { prototype } = (await import(/* webpackIgnore: true */ "pg")).default.Client;
-    const { query } = prototype;
-    Object.assign(prototype, {
+    const { Client, Pool } = (await import(/* webpackIgnore: true */ "pg")).default;
+    const [{ query }, { connect }] = [Client.prototype, Pool.prototype];
+    Object.assign(Client.prototype, {
       query(this: PgDatabase, ...args: unknown[]): unknown {
         noteQuery(this, args[0]);
         return Reflect.apply(query, this, args);
+      },
+    });
+    Object.assign(Pool.prototype, {
+      connect(this: PgPoolHandle, callback?: ConnectCallback): unknown {
+        const request = take("connect")?.(this);
+        if (request === undefined || callback === undefined) {
+          return request ?? Reflect.apply(connect, this, [callback]);
+        }
+        return void request.then(
+          (client) => callback(undefined, client, client.release),
+          (error) => callback(error, undefined, () => {}),
+        );
       },
     });
   } catch {

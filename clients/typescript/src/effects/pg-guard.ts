@@ -3,7 +3,7 @@ import { ClaimlockError } from "../errors.js";
 import { invalid } from "../util/invalid-argument.js";
 import { diagnosticsOf, IN_FAILED_TRANSACTION } from "./diagnostics.js";
 import { type Driver, has, pgExecutor } from "./drivers.js";
-import { findingClient, noteQuery } from "./pg-discovery.js";
+import { noteQuery, withPgHooks } from "./pg-discovery.js";
 import type { PgDatabase, SqlExecutor } from "./types.js";
 
 type Query = (...args: unknown[]) => unknown;
@@ -32,7 +32,7 @@ export async function inTransaction<T>({ kind, handle }: Driver, step: Step, sta
     steps.set(guard, step);
     leave = guard.register(step);
   };
-  const onFound = (client: PgDatabase) => {
+  const onBegin = (client: PgDatabase) => {
     enter(client);
     step.state = "begun";
   };
@@ -43,7 +43,7 @@ export async function inTransaction<T>({ kind, handle }: Driver, step: Step, sta
     return statements();
   }
   try {
-    const result = await current.run(steps, () => (isClient ? statements() : findingClient(onFound, statements)));
+    const result = await current.run(steps, () => (isClient ? statements() : withPgHooks({ onBegin }, statements)));
     step.state = "finished";
     return result;
   } catch (error) {

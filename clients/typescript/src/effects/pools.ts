@@ -1,9 +1,10 @@
 /** Obtains connections for `callOnce`, and detects pool starvation. */
 import { ClaimlockError } from "../errors.js";
 import { now, withTimeout } from "../util/time.js";
-import { isPoolTimeout, PG_POOL_TIMEOUT } from "./diagnostics.js";
-import { type Driver, has, pgExecutor } from "./drivers.js";
-import type { PgDatabase, SqlExecutor } from "./types.js";
+import { isPoolTimeout, PG_POOL_TIMEOUT, POOL_STARVATION } from "./diagnostics.js";
+import { type Driver, has, type PgPoolHandle, type PooledClient, pgExecutor } from "./drivers.js";
+import { withPgHooks } from "./pg-discovery.js";
+import type { SqlExecutor } from "./types.js";
 
 export const NO_LIMIT = Number.POSITIVE_INFINITY;
 const DEFAULT_TIMEOUT = 10_000;
@@ -19,37 +20,25 @@ export interface ConnectionSource {
   use<T>(timeout: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T>;
 }
 
-const pools = new WeakMap<object, ConnectionSource>();
+const pgPools = new WeakMap<PgPoolHandle, PgPool>();
+const opaquePools = new WeakMap<object, OpaquePool>();
 
 export function sourceOf({ kind, handle, executor, isConnection }: Driver): ConnectionSource {
   if (isConnection) {
     return { mayQueue: false, isPool: false, use: (_, statements) => statements(executor) };
   }
-  let pool = pools.get(handle);
-  if (pool === undefined) {
-    pool =
-      kind === "node-postgres" && has(handle, "connect") && has(handle, "on")
-        ? new PgPool(handle as PgPoolHandle)
-        : // A default limit could refuse a working program, whose queue moves without this client seeing it.
-          new OpaquePool(executor, kind === "postgres.js" ? DEFAULT_TIMEOUT : NO_LIMIT);
-    pools.set(handle, pool);
+  if (kind === "node-postgres" && has(handle, "connect") && has(handle, "on")) {
+    return pgPoolOf(handle as PgPoolHandle);
   }
+  const pool = opaquePools.get(handle) ?? new OpaquePool(kind, executor);
+  opaquePools.set(handle, pool);
   return pool;
 }
 
-type PooledClient = PgDatabase & {
-  on(event: "error", listener: () => void): void;
-  off(event: "error", listener: () => void): void;
-  release(destroy?: boolean): void;
-};
-
-interface PgPoolHandle {
-  readonly totalCount: number;
-  readonly idleCount: number;
-  readonly waitingCount: number;
-  readonly options?: { readonly max?: number; readonly connectionTimeoutMillis?: number };
-  connect(): Promise<PooledClient>;
-  on(event: "acquire" | "release", listener: () => void): void;
+function pgPoolOf(handle: PgPoolHandle): PgPool {
+  const pool = pgPools.get(handle) ?? new PgPool(handle);
+  pgPools.set(handle, pool);
+  return pool;
 }
 
 class PgPool implements ConnectionSource {
@@ -66,13 +55,18 @@ class PgPool implements ConnectionSource {
     }
   }
 
+  get lastProgress(): number {
+    // Without a queue, the pool is at most opening a connection.
+    return this.#pool.waitingCount > 0 ? this.#lastProgress : now();
+  }
+
   get mayQueue(): boolean {
     const { totalCount, idleCount, waitingCount, options } = this.#pool;
     return totalCount - idleCount + waitingCount >= (options?.max ?? 0);
   }
 
   async use<T>(timeout: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T> {
-    const client = await this.#connect(timeout ?? (this.#pool.options?.connectionTimeoutMillis || DEFAULT_TIMEOUT));
+    const client = await this.connect(timeout);
     const executor = pgExecutor(client);
     // Like `pool.query`, discards the connection after any error. An error event without a listener ends the process.
     let hasFailed = false;
@@ -94,15 +88,14 @@ class PgPool implements ConnectionSource {
     }
   }
 
-  async #connect(timeout: number): Promise<PooledClient> {
+  async connect(timeout = this.#pool.options?.connectionTimeoutMillis || DEFAULT_TIMEOUT): Promise<PooledClient> {
     let isWanted = true;
     const request = requeueing(
       () => this.#pool.connect(),
       () => isWanted,
     );
     try {
-      // Without a queue, the pool is opening a connection for this request.
-      return await unlessStarved(request, timeout, () => (this.#pool.waitingCount > 0 ? this.#lastProgress : now()));
+      return await unlessStarved(request, timeout, () => this.lastProgress);
     } catch (error) {
       isWanted = false;
       request.then((late) => late.release()).catch(() => {});
@@ -111,39 +104,51 @@ class PgPool implements ConnectionSource {
   }
 }
 
-/** A pool that takes a connection for each statement. Its only visible progress is that of this client's statements. */
+/**
+ * A pool that takes a connection for each statement. Unless it turns out to be a node-postgres pool, its only visible
+ * progress is that of this client's statements.
+ */
 class OpaquePool implements ConnectionSource {
   readonly mayQueue = true;
   readonly isPool = true;
+  readonly #kind: Driver["kind"];
   readonly #executor: SqlExecutor;
-  readonly #defaultTimeout: number;
+  #behind: PgPool | undefined;
   #lastProgress = 0;
 
-  constructor(executor: SqlExecutor, defaultTimeout: number) {
+  constructor(kind: Driver["kind"], executor: SqlExecutor) {
+    this.#kind = kind;
     this.#executor = executor;
-    this.#defaultTimeout = defaultTimeout;
   }
 
-  async use<T>(given: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T> {
-    const timeout = given ?? this.#defaultTimeout;
-    if (timeout !== NO_LIMIT) {
-      // A queued statement cannot be taken back, so one without effect waits in place of the intent.
-      const probe = this.#query("SELECT ''", []).then(() => true as const);
-      await unlessStarved(probe, timeout, () => this.#lastProgress);
+  async use<T>(timeout: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T> {
+    const connection: SqlExecutor = {
+      queryText: (...statement) => this.#query(timeout, () => this.#executor.queryText(...statement)),
+    };
+    // For the others, a default could refuse a released program whose queue moves without this client seeing it.
+    const limit = timeout ?? (this.#kind === "postgres.js" ? DEFAULT_TIMEOUT : NO_LIMIT);
+    if (limit !== NO_LIMIT) {
+      // A queued statement cannot be cancelled, so one without effect waits in place of the intent.
+      const probe = connection.queryText("SELECT ''", []).then(() => true as const);
+      await unlessStarved(probe, limit, () => this.#behind?.lastProgress ?? this.#lastProgress);
     }
-    return statements({ queryText: (...statement) => this.#query(...statement) });
+    return statements(connection);
   }
 
-  async #query(statement: string, parameters: readonly string[]): Promise<string | undefined> {
+  async #query<T>(timeout: number | undefined, send: () => Promise<T>): Promise<T> {
+    const connect = (handle: PgPoolHandle) => {
+      this.#behind = pgPoolOf(handle);
+      return this.#behind.connect(timeout);
+    };
     try {
       const value = await requeueing(
-        () => this.#executor.queryText(statement, parameters),
-        (queuedAt) => this.#lastProgress > queuedAt,
+        this.#kind === "executor" ? () => withPgHooks({ connect }, send) : send,
+        (queuedAt) => this.#behind === undefined && this.#lastProgress > queuedAt,
       );
       this.#lastProgress = now();
       return value;
     } catch (error) {
-      if (isPoolTimeout(error)) {
+      if (isPoolTimeout(error) && Object(error).reason !== POOL_STARVATION) {
         // Callers catch the driver's own type, so it is not wrapped.
         Reflect.set(Object(error), "message", `${Object(error).message}\nThis may be pool starvation. ${ADVICE}`);
       }
@@ -179,5 +184,5 @@ async function unlessStarved<T extends object | true>(
   }
   // It contains the message of node-postgres, which is all that a caller can have matched.
   const message = `pool starvation: ${PG_POOL_TIMEOUT}; the pool made no progress for ${timeout} ms. ${ADVICE}`;
-  throw new ClaimlockError("UNAVAILABLE", message, { reason: "POOL_STARVATION" });
+  throw new ClaimlockError("UNAVAILABLE", message, { reason: POOL_STARVATION });
 }

@@ -60,8 +60,8 @@ export interface ExternalCall<T> {
   rerunAfter?: number | undefined;
   /**
    * Fails before the call if the pool hands out no connection and receives none back for so many milliseconds. Default:
-   * the `connectionTimeoutMillis` of a node-postgres pool, or 10 s. For Prisma and an {@link SqlExecutor}, whose queues
-   * the client cannot see, the default is their own limit, if any.
+   * the `connectionTimeoutMillis` of a node-postgres pool, or 10 s. For Prisma, and an {@link SqlExecutor} on any
+   * other pool, the default is their own limit, if any.
    */
   starvationTimeout?: number | undefined;
 }

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
 import { drizzle } from "drizzle-orm/node-postgres";
 import knex from "knex";
+import { Kysely, PostgresDialect } from "kysely";
 import pg from "pg";
 import postgresJs from "postgres";
 import { transaction } from "../../conformance/transaction.js";
@@ -13,7 +14,7 @@ import { world } from "../web/support.js";
 import { recipe } from "./recipes.js";
 import { claimed, executor, never, postgres } from "./support.js";
 
-const { knexExecutor } = await recipe("executors");
+const { knexExecutor, kyselyExecutor } = await recipe("executors");
 const { url, pool } = await postgres();
 const w = world();
 const warnings: string[] = [];
@@ -146,7 +147,11 @@ for (const ending of ["", "await claimlock().close(); process.exit();"]) {
   });
 }
 
-const wrappers = { "node-postgres": (small: pg.Pool) => small, Drizzle: (small: pg.Pool) => drizzle(small) };
+const wrappers = {
+  "node-postgres": (small: pg.Pool) => small,
+  Drizzle: (small: pg.Pool) => drizzle(small),
+  Kysely: (small: pg.Pool) => kyselyExecutor(new Kysely({ dialect: new PostgresDialect({ pool: small }) })),
+};
 for (const [name, wrap] of Object.entries(wrappers)) {
   test(`${name}: 20 requests that call inside their transactions all end`, async (t) => {
     const small = smallPool(t, { max: 10 });
@@ -178,8 +183,8 @@ const starved: Record<string, (t: TestContext) => Promise<Starved>> = {
     return [small, (await small.connect()).release, { starvationTimeout: 100 }, STARVATION];
   },
   "an executor": async (t) => {
-    const small = smallPool(t);
-    return [executor(small), (await small.connect()).release, { starvationTimeout: 100 }, STARVATION];
+    const small = smallPool(t, { connectionTimeoutMillis: 1000 });
+    return [executor(small), (await small.connect()).release, {}, STARVATION];
   },
   "postgres.js": async (t) => {
     const sql = postgresJs(url, { max: 1 });
@@ -211,7 +216,8 @@ test("a queue that moves outlasts the pool's own limit", async (t) => {
   small.options.connectionTimeoutMillis = 0;
   const queue = Array.from({ length: 20 }, () => small.query("SELECT pg_sleep(0.1)"));
   small.options.connectionTimeoutMillis = 1500;
-  assert.equal(await attempt(small, unique("key")), "paid");
+  const calls = [small, executor(small)].map((database) => attempt(database, unique("key")));
+  assert.deepEqual(await Promise.all(calls), ["paid", "paid"]);
   await Promise.all(queue);
 });
 
