@@ -95,6 +95,26 @@ def test_other_engine_serves_reads_and_writes_outside_the_step(claimlock_client,
     assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 3
 
 
+@pytest.mark.parametrize("has_own_write", [True, False])
+def test_write_to_a_second_database(claimlock_client, engines, db, name, tmp_path, has_own_write, caplog):
+    audit = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/audit.db", poolclass=sqlalchemy.NullPool)
+    Audit.__table__.create(audit)
+
+    def work(tx):
+        tx.add_all([Audit(key=name), Order(key=name)] if has_own_write else [Audit(key=name)])
+
+    with (
+        claimlock_client.begin(Request(name)).claim as claim,
+        nullcontext() if has_own_write else pytest.raises(UsageError, match="different connections"),
+        orm.Session(engines[0], binds={Order: engines[0], Audit: audit}) as session,
+        session.begin(),
+    ):
+        claim.once(session, "order", work)
+    with orm.Session(audit) as session:
+        assert session.query(Audit).count() == has_own_write == ("a retry can repeat" in caplog.text)
+    assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == has_own_write
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize("app", ["django"], indirect=True)
 @pytest.mark.parametrize("routed", ["every model", "one model"])

@@ -17,12 +17,20 @@ from .rollback_guard import RollbackGuard, SqlalchemyGuard, active_guards
 
 # A write at the start of a statement or of a WITH query, possibly after a comment.
 _WRITE = re.compile(r"(^|[();]|\*/|--.*\n)\s*(INSERT|UPDATE|DELETE|MERGE|TRUNCATE|CALL)\s+(?![\s(])", re.IGNORECASE)
+_FINISH = "SELECT claimlock_finish("
 # A session that picks an engine at random could also send the record elsewhere.
-_RECORD = ("SELECT claimlock_begin(", "SELECT claimlock_finish(")
+_RECORD = ("SELECT claimlock_begin(", _FINISH)
+_SPLIT = (
+    "the session sends once's record and its callback's writes to different connections, so they cannot commit "
+    "together: pass once a session that is bound only to the engine for writes"
+)
 
 
 class SessionGuard(SqlalchemyGuard):
-    """Covers ``binds=``, an overridden ``get_bind`` and a statement's ``bind_arguments``."""
+    """Covers ``binds=``, an overridden ``get_bind`` and a statement's ``bind_arguments``.
+
+    A write to another database may be deliberate, as for an audit log, so it is refused only if the step has no other.
+    """
 
     def __init__(self, tx: Any) -> None:
         from sqlalchemy import event, inspect
@@ -35,6 +43,9 @@ class SessionGuard(SqlalchemyGuard):
             tx.flush()
         self.others: set[object] = set()
         """The session's connections that do not have the record."""
+        self._connection = connection
+        self._has_written = self._has_written_elsewhere = False
+        event.listen(connection, "before_cursor_execute", _check_write)
         event.listen(tx, "after_begin", _on_begin)
         # No public API lists the connections that a session already has.
         for other, *_ in tx.get_transaction()._connections.values():
@@ -45,7 +56,20 @@ class SessionGuard(SqlalchemyGuard):
 
         if connection not in self.owners:
             self.others.add(connection)
-            event.listen(connection, "before_cursor_execute", _refuse_write)
+            event.listen(connection, "before_cursor_execute", _check_write)
+
+    def observe(self, connection: Any, statement: str) -> None:
+        is_write = bool(_WRITE.search(statement))
+        if connection is self._connection:
+            self._has_written |= is_write
+            if self._has_written_elsewhere and statement.startswith(_FINISH):
+                if not self._has_written:
+                    raise UsageError(_SPLIT)
+                _warn_once("once's callback writes to a second database, so a retry can repeat that write")
+        elif connection in self.others and (is_write or statement.startswith(_RECORD)):
+            if not is_write or connection.engine.url.database == self._connection.engine.url.database:
+                raise UsageError(_SPLIT)
+            self._has_written_elsewhere = True
 
 
 def _on_begin(session: Any, transaction: object, connection: Any) -> None:
@@ -54,15 +78,12 @@ def _on_begin(session: Any, transaction: object, connection: Any) -> None:
             guard.watch(connection)
 
 
-def _refuse_write(connection: Any, cursor: object, statement: str, *_: object) -> None:
+def _check_write(connection: Any, cursor: object, statement: str, *_: object) -> None:
     guards = [guard for guard in active_guards.get() if guard.owners]
-    is_other = any(isinstance(guard, SessionGuard) and connection in guard.others for guard in guards)
-    has_own_step = any(connection in guard.owners for guard in guards)
-    if is_other and not has_own_step and (_WRITE.search(statement) or statement.startswith(_RECORD)):
-        raise UsageError(
-            "the session sends once's record and its callback's writes to different connections, so they cannot "
-            "commit together: pass once a session that is bound only to the engine for writes"
-        )
+    # A connection with a step of its own is no concern of the other steps.
+    for guard in [guard for guard in guards if connection in guard.owners] or guards:
+        if isinstance(guard, SessionGuard):
+            guard.observe(connection, statement)
 
 
 class DjangoGuard(RollbackGuard):
