@@ -260,7 +260,7 @@ BEGIN
   -- The intent may be uncommitted, which the insert waits for, or still on its way, which the row then refuses.
   PERFORM claimlock_insert(s, 1);
   UPDATE claimlock_effects
-  SET unsent = unsent OR (started_by = invocation) IS TRUE, withdrawn = invocation || (array_remove(withdrawn, invocation))[:99]
+  SET unsent = unsent OR (started_by = invocation) IS TRUE, withdrawn = invocation || (array_remove(withdrawn, invocation))[1:99]
   WHERE claim = s->>'claim' AND id = s->>'id' AND tries > 0 AND result IS NULL;
   RETURN '{}';
 END $$;
