@@ -63,7 +63,7 @@ func (d *Deployment) reuse(p *Proxy, node func(*Deployment) *Node) (undo func())
 func (d *Deployment) Move(n *Node) {
 	n.Kill()
 	for _, p := range n.proxies {
-		p.port = freePort()
+		p.port = freePort(d.t)
 	}
 	n.Port = n.Proxy.port
 	n.flags("--replica-announce-port %d", n.Port)

@@ -23,7 +23,7 @@ func startCluster(d *Deployment) Topology {
 	for i := range shards {
 		s := d.addShard()
 		for _, n := range s.Nodes() {
-			directBus := freePort()
+			directBus := freePort(d.t)
 			bus := d.expose(n, directBus)
 			n.flags("--cluster-enabled yes --cluster-port %d --cluster-node-timeout 1500", directBus)
 			n.flags("--cluster-announce-ip %s --cluster-announce-port %d --cluster-announce-bus-port %d", host, n.Port, bus)

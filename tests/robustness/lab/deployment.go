@@ -112,7 +112,7 @@ func StartStores(t T, config Config) *Deployment {
 	d.Topology = topologies[config.Kind](d)
 	if config.Aliases {
 		for _, n := range d.seeds {
-			d.aliases = append(d.aliases, newProxy(n.Port))
+			d.aliases = append(d.aliases, newProxy(d.t, n.Port))
 		}
 		d.RestoreAliases()
 	}
@@ -170,7 +170,7 @@ type Server struct {
 func serverName(index int) string { return fmt.Sprint("claimlock-", index) }
 
 func (d *Deployment) AddServer(binary string, acks int) *Server {
-	s := &Server{GRPC: address(freePort()), HTTP: address(freePort())}
+	s := &Server{GRPC: address(freePort(d.t)), HTTP: address(freePort(d.t))}
 	args := []string{binary, "serve", "--grpc-addr", s.GRPC, "--http-addr", s.HTTP}
 	if d.Redlock != "" {
 		args = []string{"node", d.Redlock, "--http-addr", s.HTTP}
@@ -208,7 +208,8 @@ func (d *Deployment) RestartServers(meanwhile func()) {
 
 func (s *Server) awaitReady() {
 	Await(s.t, s.dir+" to be ready", func() bool {
-		_, ok := get("http://" + s.HTTP + "/readyz")
+		body, ok := get("http://" + s.HTTP + "/readyz")
+		s.saw("/readyz", body, nil)
 		return ok
 	})
 }

@@ -10,7 +10,7 @@ import (
 func (d *Deployment) StartEtcd(flags ...string) string {
 	var clients, peers, members []string
 	for i := range 3 {
-		clients, peers = append(clients, "http://"+address(freePort())), append(peers, "http://"+address(freePort()))
+		clients, peers = append(clients, "http://"+address(freePort(d.t))), append(peers, "http://"+address(freePort(d.t)))
 		members = append(members, fmt.Sprintf("etcd-%d=%s", i, peers[i]))
 	}
 	for i := range clients {

@@ -16,7 +16,7 @@ func startManaged(d *Deployment) Topology {
 	if d.Direct {
 		return &managed{shard: s, port: s.Primary.Port}
 	}
-	endpoint := newProxy(s.Primary.Port)
+	endpoint := newProxy(d.t, s.Primary.Port)
 	endpoint.listen(d.t)
 	return &managed{s, endpoint, endpoint.port}
 }

@@ -42,7 +42,7 @@ func (d *Deployment) startPostgres() *Postgres {
 	p.primary.serve()
 	hosts := address(p.primary.port)
 	if d.Standby != NoStandby {
-		p.standby, p.link = d.newPostgresNode(), newProxy(p.primary.port)
+		p.standby, p.link = d.newPostgresNode(), newProxy(d.t, p.primary.port)
 		hosts += "," + address(p.standby.port)
 	}
 	p.url = postgresURL(hosts)
@@ -107,7 +107,7 @@ type postgresNode struct {
 }
 
 func (d *Deployment) newPostgresNode() *postgresNode {
-	port := freePort()
+	port := freePort(d.t)
 	p := d.newProcess(fmt.Sprint("postgres-", port))
 	p.killSignal = syscall.SIGQUIT // SIGKILL would leak shared memory.
 	if os.Geteuid() == 0 {

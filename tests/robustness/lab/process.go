@@ -2,7 +2,6 @@ package lab
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
@@ -10,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -19,23 +19,26 @@ const host = "127.0.0.1"
 func address(port int) string { return fmt.Sprintf("%s:%d", host, port) }
 
 var (
-	portIndex = rand.IntN(20000)
-	// forkLock keeps a starting child from inheriting the socket with which freePort tests a port.
+	// forkLock keeps a starting child from inheriting a listener that is about to be closed.
 	forkLock sync.Mutex
+	// reservations keeps the connections of freePort from being garbage collected.
+	reservations []net.Conn
 )
 
-// freePort stays below the ephemeral range, so that no outgoing connection takes the port of a killed process.
-func freePort() int {
+// freePort returns a port that the kernel assigns to nobody else until this process exits, even while its server is
+// down: an accepted connection keeps the port in use after its listener closes.
+func freePort(t T) int {
 	forkLock.Lock()
 	defer forkLock.Unlock()
-	for {
-		portIndex++
-		port := 10000 + portIndex%20000
-		if listener, err := net.Listen("tcp", address(port)); err == nil {
-			listener.Close()
-			return port
-		}
-	}
+	listener, err := net.Listen("tcp", address(0))
+	Must(t, err)
+	defer listener.Close()
+	client, err := net.Dial("tcp", listener.Addr().String())
+	Must(t, err)
+	accepted, err := listener.Accept()
+	Must(t, err)
+	reservations = append(reservations, client, accepted)
+	return listener.Addr().(*net.TCPAddr).Port
 }
 
 // Environ returns the environment without the user's Claimlock settings.
@@ -52,13 +55,30 @@ type process struct {
 	killSignal syscall.Signal
 	cmd        *exec.Cmd
 	frozen     bool
+	lastReply  atomic.Value // a string
 }
 
 func (d *Deployment) newProcess(name string, args ...string) *process {
 	p := &process{t: d.t, dir: filepath.Join(d.Dir, name), args: args, killSignal: syscall.SIGKILL}
 	Must(d.t, os.Mkdir(p.dir, 0o700))
-	d.t.Cleanup(p.Kill)
+	d.t.Cleanup(func() {
+		p.Kill()
+		if d.t.Failed() {
+			p.report()
+		}
+	})
 	return p
+}
+
+// saw records a reply, which tells what a wait that times out last saw.
+func (p *process) saw(request string, reply any, err error) {
+	p.lastReply.Store(fmt.Sprintf("%s: %.2000s, error: %v", request, reply, err))
+}
+
+// report prints the last reply and the end of the log.
+func (p *process) report() {
+	log, _ := os.ReadFile(p.dir + ".log")
+	p.t.Logf("%s last replied to %v\nand logged:\n%s", filepath.Base(p.dir), p.lastReply.Load(), log[max(0, len(log)-2000):])
 }
 
 func (p *process) start(extra ...string) {

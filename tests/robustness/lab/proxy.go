@@ -31,8 +31,8 @@ type Proxy struct {
 
 var serverUser = regexp.MustCompile(`claimlock-\d+`)
 
-func newProxy(target int) *Proxy {
-	p := &Proxy{port: freePort()}
+func newProxy(t T, target int) *Proxy {
+	p := &Proxy{port: freePort(t)}
 	p.target.Store(int32(target))
 	return p
 }

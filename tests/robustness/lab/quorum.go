@@ -2,6 +2,7 @@ package lab
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -60,10 +61,13 @@ func (q *quorum) converged() bool {
 	return true
 }
 
+var votingSeries = regexp.MustCompile(`member_voting\{.*`)
+
 // Reports returns whether the server's metrics show the member in that state.
 func (s *Server) Reports(member *Node, voting bool) bool {
 	value := map[bool]int{true: 1}[voting]
 	metrics, _ := get("http://" + s.HTTP + "/metrics")
+	s.saw("/metrics", votingSeries.FindAllString(metrics, -1), nil)
 	return strings.Contains(metrics, fmt.Sprintf("member_voting{member=%q} %d", address(member.Port), value))
 }
 

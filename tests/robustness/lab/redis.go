@@ -33,7 +33,7 @@ type Node struct {
 }
 
 func (d *Deployment) newNode(kind string, args ...string) *Node {
-	n := &Node{directPort: freePort(), source: host}
+	n := &Node{directPort: freePort(d.t), source: host}
 	n.Port = n.directPort
 	if !d.Direct {
 		n.source = fmt.Sprint("127.0.0.", 2+len(d.nodes))
@@ -62,7 +62,7 @@ func (d *Deployment) expose(n *Node, port int) int {
 	if d.Direct {
 		return port
 	}
-	p := newProxy(port)
+	p := newProxy(d.t, port)
 	n.proxies = append(n.proxies, p)
 	return p.port
 }
@@ -94,7 +94,8 @@ func (n *Node) Kill() {
 }
 
 // try sends a command, bypassing the proxy. It reconnects each time because Sentinel disconnects clients.
-func (n *Node) try(command string, args ...any) (any, error) {
+func (n *Node) try(command string, args ...any) (reply any, err error) {
+	defer func() { n.saw(command, reply, err) }()
 	conn, err := redis.Dial("tcp", address(n.directPort), redis.DialReadTimeout(Timeout))
 	if err != nil {
 		return nil, err
