@@ -98,7 +98,7 @@ func TestCloseEndsHoldersAndWaiters(t *testing.T) {
 		_, err := client.Lock(t.Context(), resource, claimlock.LockOptions{})
 		waiter <- err
 	}()
-	eventually(t, "the waiter", func() bool { return queueLength(t, other, resource) == 1 })
+	eventually(t, "the waiter", 1, func() int { return queueLength(t, other, resource) })
 
 	must(t, client.Close())
 	if cause := context.Cause(lock.Context()); !errors.Is(cause, claimlock.ErrLeaseLost) {

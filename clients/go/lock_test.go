@@ -105,7 +105,7 @@ func TestCallsAreNotBlockedByMoreWaitersThanAConnectionHolds(t *testing.T) {
 		for range waiters / resources {
 			group.Go(func() { _, _ = client.Lock(ctx, resource, claimlock.LockOptions{}) })
 		}
-		eventually(t, "the waiters", func() bool { return queueLength(t, observer, resource) == waiters/resources })
+		eventually(t, "the waiters", waiters/resources, func() int { return queueLength(t, observer, resource) })
 	}
 	must(t, client.WithLock(ctx, rand.Text(), claimlock.LockOptions{}, func(context.Context, *claimlock.Lock) error { return nil }))
 }

@@ -34,6 +34,9 @@ func TestMain(m *testing.M) {
 	os.Setenv("CLAIMLOCK_ENDPOINT", endpoint) // For the examples.
 	code := m.Run()
 	server.Stop()
+	if code != 0 {
+		log.Print(server.Log())
+	}
 	if err := goleak.Find(); err != nil && code == 0 {
 		log.Fatal(err)
 	}
@@ -77,12 +80,14 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func eventually(t *testing.T, what string, condition func() bool) {
+func eventually[T comparable](t *testing.T, what string, want T, read func() T) {
 	t.Helper()
-	for deadline := time.Now().Add(20 * time.Second); !condition(); time.Sleep(20 * time.Millisecond) {
+	deadline := time.Now().Add(20 * time.Second)
+	for got := read(); got != want; got = read() {
 		if time.Now().After(deadline) {
-			t.Fatal("timed out waiting for ", what)
+			t.Fatalf("timed out waiting for %s: last saw %v, want %v", what, got, want)
 		}
+		time.Sleep(20 * time.Millisecond)
 	}
 }
 

@@ -227,7 +227,7 @@ func TestInnerTimeoutKeepsTheClaimThroughFailedCalls(t *testing.T) {
 		t.Fatalf("got %q, want 409 in-flight", got)
 	}
 	healthy.Store(true)
-	eventually(t, "an uncertain key", func() bool { return summary(post(retry, key)) == "409 uncertain" })
+	eventually(t, "an uncertain key", "409 uncertain", func() string { return summary(post(retry, key)) })
 }
 
 func TestWaitingDuplicateDoesNotFailOpen(t *testing.T) {

@@ -23,16 +23,22 @@ type Server struct {
 
 	cmd *exec.Cmd
 	dir string
+	log strings.Builder
 }
 
-// New starts a server that stops when the test ends.
+// New starts a server that stops when the test ends. A failed test prints its log.
 func New(t testing.TB, flags ...string) *Server {
 	t.Helper()
 	s, err := Start(flags...)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(s.Stop)
+	t.Cleanup(func() {
+		s.Stop()
+		if t.Failed() {
+			t.Log(s.Log())
+		}
+	})
 	return s
 }
 
@@ -54,8 +60,7 @@ func Start(flags ...string) (*Server, error) {
 	s.cmd.Env = append(s.cmd.Env, "CLAIMLOCK_EXIT_ON_STDIN_CLOSE=true")
 	// If it were killed with the test's process group, the server could not stop its store.
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	var log strings.Builder
-	s.cmd.Stderr = &log
+	s.cmd.Stderr = &s.log
 	stdout, err := s.cmd.StdoutPipe()
 	if err == nil {
 		_, err = s.cmd.StdinPipe() // Stays open until Wait, or until this process is killed.
@@ -72,10 +77,16 @@ func Start(flags ...string) (*Server, error) {
 	address := regexp.MustCompile(`gRPC on (\S+)`).FindStringSubmatch(line)
 	if address == nil {
 		s.Stop()
-		return nil, fmt.Errorf("claimlock did not start:\n%s", &log)
+		return nil, fmt.Errorf("claimlock did not start:\n%s", &s.log)
 	}
 	s.Endpoint = "http://" + address[1]
 	return s, nil
+}
+
+// Log returns the end of a stopped server's log.
+func (s *Server) Log() string {
+	log := s.log.String()
+	return fmt.Sprintf("log of %s:\n%s", s.Endpoint, log[max(0, len(log)-4000):])
 }
 
 // Stop shuts the server down, even if it is paused, and removes its data.
