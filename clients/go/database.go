@@ -66,8 +66,8 @@ func keyOf(handle any) any {
 // their placeholders, statement caches and error translation. It reads exported fields, so that neither is imported.
 func unwrapORM(handle any) (any, error) {
 	if _, ok := handle.(sqlQuerier); ok {
-		if reflect.ValueOf(handle).MethodByName("NewRaw").IsValid() { // A bun.IDB.
-			return cmp.Or(field(handle, "Tx"), field(handle, "Conn"), field(handle, "DB")), nil
+		if reflect.ValueOf(handle).MethodByName("NewRaw").IsValid() { // A bun.IDB, or a type that embeds one.
+			return unwrapORM(cmp.Or(field(handle, "Tx"), field(handle, "Conn"), field(handle, "DB"), field(handle, "IDB")))
 		}
 		return handle, nil
 	}

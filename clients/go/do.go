@@ -171,7 +171,9 @@ func (c *Claim) completeLater(ctx context.Context) {
 
 // persist repeats a call until the server returns an outcome or rejects it, or the client is closed.
 func (c *Client) persist(ctx context.Context, call func(context.Context) error) error {
-	retryable := func(err error) bool { return errors.As(err, new(*RPCError)) && !isRejection(err) && c.closing.Err() == nil }
+	retryable := func(err error) bool {
+		return errors.As(err, new(*RPCError)) && !isRejection(err) && c.closing.Err() == nil
+	}
 	return c.persistWhile(ctx, retryable, call)
 }
 

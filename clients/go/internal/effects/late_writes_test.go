@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"fmt"
 	"io"
 	"log"
 	"os"
@@ -174,6 +175,34 @@ func TestCloseSendsLateWrites(t *testing.T) {
 				t.Errorf("%s was not logged", test.log)
 			}
 		})
+	}
+}
+
+func TestLateWritesAreSentOneAtATime(t *testing.T) {
+	var down atomic.Bool
+	var running atomic.Int32
+	executor := faultyExecutor(func(_ string, run func() error) error {
+		if down.Load() {
+			return errTimeout
+		}
+		if running.Add(1) > 1 {
+			t.Error("two late writes overlap")
+		}
+		defer running.Add(-1)
+		time.Sleep(100 * time.Millisecond)
+		return run()
+	})
+	down.Store(true)
+	worker, key := otherClient(t), rand.Text()
+	for i := range 8 {
+		expect(t, (&payment{key: fmt.Sprint(key, i)}).attempt(t, worker, executor), errTimeout)
+	}
+	down.Store(false)
+	expect(t, worker.Close(), nil)
+	var withdrawn int
+	expect(t, db.QueryRow("SELECT count(*) FROM claimlock_effects WHERE starts_with(key, $1) AND unsent", key).Scan(&withdrawn), nil)
+	if withdrawn != 8 {
+		t.Errorf("%d of 8 intents were withdrawn", withdrawn)
 	}
 }
 

@@ -3,6 +3,8 @@ package effects
 import (
 	"context"
 	"database/sql"
+	"errors"
+	"net"
 	"strings"
 	"sync"
 	"testing"
@@ -124,6 +126,27 @@ func TestPools(t *testing.T) {
 		}
 	}
 	tests.Wait()
+}
+
+func TestConnectingIsNotStarvation(t *testing.T) {
+	t.Parallel()
+	silent := must(net.Listen("tcp", "127.0.0.1:0"))
+	url := "postgresql://postgres@" + silent.Addr().String()
+	standard, native := must(sql.Open("pgx", url)), must(pgxpool.New(t.Context(), url+"?pool_max_conns=1"))
+	standard.SetMaxOpenConns(1)
+	var calls sync.WaitGroup
+	for _, pool := range []any{standard, native} {
+		claim := begin(t, client, newRequest())
+		calls.Go(func() {
+			_, err := claimlock.CallOnce(claimlock.WithStarvationTimeout(t.Context(), starvationTimeout), claim, pool, "charge", charge(nil))
+			if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, claimlock.ErrPoolStarved) {
+				t.Errorf("%T: got %v", pool, err)
+			}
+		})
+	}
+	calls.Wait()
+	expect(t, errors.Join(silent.Close(), standard.Close()), nil)
+	native.Close()
 }
 
 // The wait is longer than the time limit of a statement, and than that of the retries.
