@@ -107,19 +107,22 @@ final class PoolWait {
       long triedAt = now();
       try {
         return pool.open();
-      } catch (SQLException e) {
+      } catch (SQLException | RuntimeException e) {
         if (patience == Patience.BRIEF) {
           throw e;
         }
-        if (hasExpired()) {
-          throw Sql.state(e).isEmpty() ? starvation(e) : e;
+        if (hasExpired() && (Sql.state(e).isEmpty() || Sql.hasInterrupt(e))) {
+          // Without the cause, so that nobody takes the timer's interrupt for a cancellation.
+          throw new SQLTransientConnectionException(starvationMessage());
         }
         boolean hasMoved = activity.movedAt > triedAt;
-        if (Sql.isCancellation(e) || !probe.isBusy(e, now() - triedAt, hasMoved)) {
+        if (!(e instanceof SQLException error)
+            || Sql.isCancellation(e)
+            || !probe.isBusy(error, now() - triedAt, hasMoved)) {
           throw e;
         }
         if (patience == Patience.UNTIL_STARVED && !hasMoved && idleSince(startedAt) >= timeout) {
-          throw starvation(e);
+          throw withMessage(error, starvationMessage());
         }
       }
     }
@@ -158,18 +161,16 @@ final class PoolWait {
     }
   }
 
+  private String starvationMessage() {
+    return ("pool starvation: the pool made no progress for %d ms, so the call was not sent. Requests"
+            + " may each hold a connection while waiting for another, as in a transaction or"
+            + " with open-in-view. Give callOnce a separate pool; in Spring Boot, set"
+            + " claimlock.call-pool-size and pass it the CallPool bean")
+        .formatted(idleSince(startedAt) / MILLISECOND);
+  }
+
   /** Keeps the type of the pool's own timeout error, which applications catch. */
-  private SQLException starvation(SQLException error) {
-    String message =
-        ("pool starvation: the pool made no progress for %d ms, so the call was not sent. Requests"
-                + " may each hold a connection while waiting for another, as in a transaction or"
-                + " with open-in-view. Give callOnce a separate pool; in Spring Boot, set"
-                + " claimlock.call-pool-size and pass it the CallPool bean")
-            .formatted(idleSince(startedAt) / MILLISECOND);
-    if (hasExpired()) {
-      // The error only reports the timer's interrupt, which callers must not take for their own.
-      return new SQLTransientConnectionException(message);
-    }
+  private static SQLException withMessage(SQLException error, String message) {
     try {
       SQLException sameType = error.getClass().getConstructor(String.class).newInstance(message);
       sameType.initCause(error);

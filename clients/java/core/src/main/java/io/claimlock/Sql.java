@@ -49,9 +49,12 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
 
   /** Whether this thread is interrupted, or an interrupt caused the error. */
   static boolean isCancellation(Throwable error) {
-    return Thread.currentThread().isInterrupted()
-        || Throwables.getCausalChain(error).stream()
-            .anyMatch(InterruptedException.class::isInstance);
+    return Thread.currentThread().isInterrupted() || hasInterrupt(error);
+  }
+
+  static boolean hasInterrupt(Throwable error) {
+    return Throwables.getCausalChain(error).stream()
+        .anyMatch(InterruptedException.class::isInstance);
   }
 
   private static Optional<SQLException> databaseError(Throwable error) {
