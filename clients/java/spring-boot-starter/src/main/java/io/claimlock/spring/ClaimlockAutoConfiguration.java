@@ -1,9 +1,12 @@
 package io.claimlock.spring;
 
+import io.claimlock.CallPool;
 import io.claimlock.Claimlock;
 import io.claimlock.Settings;
 import java.lang.annotation.Annotation;
+import java.util.List;
 import java.util.concurrent.Executor;
+import javax.sql.DataSource;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.config.AopConfigUtils;
@@ -32,7 +35,8 @@ import org.springframework.util.function.SingletonSupplier;
 @Import({
   ClaimlockAutoConfiguration.ProxyRegistrar.class,
   FilterConfiguration.class,
-  HealthRegistrar.class
+  HealthRegistrar.class,
+  StepConfiguration.class
 })
 public class ClaimlockAutoConfiguration {
   // Inside method security, so that a replay is authorized too, and outside @Transactional, so that
@@ -50,7 +54,8 @@ public class ClaimlockAutoConfiguration {
   }
 
   /**
-   * Closes the client after executors and schedulers, which may wait for tasks that hold leases.
+   * Closes the client after executors and schedulers, which may wait for tasks that hold leases,
+   * and before the pools, which its last writes need.
    */
   @Bean
   SmartInitializingSingleton claimlockShutdownOrder(ConfigurableListableBeanFactory beans) {
@@ -58,6 +63,11 @@ public class ClaimlockAutoConfiguration {
       for (String client : beans.getBeanNamesForType(Claimlock.class, false, false)) {
         for (String executor : beans.getBeanNamesForType(Executor.class, false, false)) {
           beans.registerDependentBean(client, executor);
+        }
+        for (Class<?> type : List.of(DataSource.class, CallPool.class)) {
+          for (String pool : beans.getBeanNamesForType(type, false, false)) {
+            beans.registerDependentBean(pool, client);
+          }
         }
       }
     };

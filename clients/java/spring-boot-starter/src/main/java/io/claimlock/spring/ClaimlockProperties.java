@@ -23,6 +23,7 @@ record ClaimlockProperties(
     String clientCertFile,
     String clientKeyFile,
     String callTimeout,
+    Integer callPoolSize,
     @DefaultValue Http http) {
 
   record Http(

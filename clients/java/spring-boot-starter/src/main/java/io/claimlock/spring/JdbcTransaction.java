@@ -1,5 +1,6 @@
 package io.claimlock.spring;
 
+import io.claimlock.BoundExecutor;
 import io.claimlock.SqlExecutor;
 import java.sql.Connection;
 import java.util.List;
@@ -8,7 +9,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.util.Assert;
 
 /** Runs {@code once} and {@code fence} in the calling thread's Spring transaction. */
-public final class JdbcTransaction implements SqlExecutor<RuntimeException> {
+public final class JdbcTransaction implements BoundExecutor<RuntimeException> {
   private final JdbcOperations jdbc;
 
   /** Takes a {@code JdbcTemplate} for the transaction manager's own {@code DataSource}. */
@@ -23,6 +24,18 @@ public final class JdbcTransaction implements SqlExecutor<RuntimeException> {
         TransactionSynchronizationManager.isActualTransactionActive(),
         "no open transaction: call once and fence under @Transactional; pass callOnce a DataSource");
     return jdbc.execute(
-        (Connection connection) -> SqlExecutor.of(connection).execute(sql, parameters));
+        (Connection connection) -> {
+          Assert.state(
+              ManagedConnections.contain(connection),
+              "this JdbcTemplate's DataSource is not part of the open transaction, so the step's"
+                  + " record would not commit with its writes: use the transaction manager's own"
+                  + " DataSource, and pass callOnce a separate pool with autocommit");
+          return SqlExecutor.of(connection).execute(sql, parameters);
+        });
+  }
+
+  @Override
+  public void onStepFailed() {
+    FailedStep.mark();
   }
 }

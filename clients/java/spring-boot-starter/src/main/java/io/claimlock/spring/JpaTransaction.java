@@ -1,5 +1,6 @@
 package io.claimlock.spring;
 
+import io.claimlock.BoundExecutor;
 import io.claimlock.SqlExecutor;
 import jakarta.persistence.EntityManager;
 import java.util.List;
@@ -9,7 +10,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.util.Assert;
 
 /** Runs {@code once} and {@code fence} in an entity manager's transaction. Requires Hibernate. */
-public final class JpaTransaction implements SqlExecutor<RuntimeException> {
+public final class JpaTransaction implements BoundExecutor<RuntimeException> {
   private final EntityManager entities;
 
   public JpaTransaction(EntityManager entities) {
@@ -30,6 +31,11 @@ public final class JpaTransaction implements SqlExecutor<RuntimeException> {
   @Override
   public void flush() {
     entities.flush();
+  }
+
+  @Override
+  public void onStepFailed() {
+    FailedStep.mark();
   }
 
   private boolean isInTransaction() {

@@ -9,6 +9,7 @@ import static org.assertj.core.api.Assertions.assertThatIllegalStateException;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
+import com.google.common.base.Throwables;
 import com.zaxxer.hikari.HikariDataSource;
 import io.claimlock.CallPendingException;
 import io.claimlock.Claim;
@@ -16,6 +17,7 @@ import io.claimlock.ClaimOptions;
 import io.claimlock.ClaimRejectedException;
 import io.claimlock.ClaimResult;
 import io.claimlock.Claimlock;
+import io.claimlock.ClaimlockException;
 import io.claimlock.Codec;
 import io.claimlock.Fenceable;
 import io.claimlock.LeadOptions;
@@ -49,6 +51,11 @@ import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.FutureTask;
+import javax.sql.DataSource;
+import javax.sql.XAConnection;
+import javax.sql.XADataSource;
+import javax.transaction.xa.XAResource;
+import javax.transaction.xa.Xid;
 import org.assertj.core.api.ThrowableAssert.ThrowingCallable;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -59,12 +66,15 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.EnumSource;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.BeanWrapperImpl;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 import org.springframework.jdbc.datasource.TransactionAwareDataSourceProxy;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.orm.jpa.JpaTransactionManager;
@@ -80,6 +90,7 @@ import org.springframework.security.oauth2.server.resource.authentication.JwtAut
 import org.springframework.security.web.SecurityFilterChain;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 
@@ -314,6 +325,17 @@ class EffectsTest {
     assertThatIllegalStateException().isThrownBy(code).withMessageContaining(hint);
   }
 
+  private static void assertRejected(Class<? extends ClaimResult> type, ThrowingCallable code) {
+    assertThat(((ClaimRejectedException) catchThrowable(code)).result()).isInstanceOf(type);
+  }
+
+  private static EntityManager entitiesOn(DataSource source) {
+    var factory = new Application().entityManagerFactory();
+    factory.setDataSource(source);
+    factory.afterPropertiesSet();
+    return SharedEntityManagerCreator.createSharedEntityManager(factory.getObject());
+  }
+
   private static HttpResponse<String> post(String path, String issuer) throws Exception {
     String port = context.getEnvironment().getProperty("local.server.port");
     var request =
@@ -415,7 +437,7 @@ class EffectsTest {
     }
   }
 
-  /** Spring tries to commit after a checked exception. */
+  /** By default, Spring tries to commit after a checked exception. */
   @ParameterizedTest
   @EnumSource
   void checkedExceptionCommitsNothing(Driver driver) {
@@ -430,8 +452,135 @@ class EffectsTest {
                         () -> {
                           throw new IOException(driver.insert(tx));
                         }));
-    assertThatThrownBy(() -> attempt(handler)).isInstanceOf(Exception.class);
+    assertThatThrownBy(() -> attempt(handler)).isInstanceOf(IOException.class);
     assertThat(rows()).isEmpty();
+  }
+
+  @ParameterizedTest
+  @EnumSource
+  void rollbackInCallbackCommitsNothing(Driver driver) {
+    handler =
+        claim ->
+            driver.transaction(
+                tx ->
+                    claim.once(
+                        tx,
+                        "order",
+                        TEXT,
+                        () -> {
+                          tx.execute("ROLLBACK", List.of());
+                          return driver.insert(tx);
+                        }));
+    assertRefused("transaction", () -> attempt(handler));
+    assertThat(rows()).isEmpty();
+  }
+
+  @ParameterizedTest
+  @EnumSource
+  void mapsDatabaseErrors(Driver driver) throws Exception {
+    attempt(driver::once);
+    try (Connection other = pool.getConnection()) {
+      other.setAutoCommit(false);
+      SqlExecutor.of(other)
+          .execute("SELECT id FROM claimlock_effects WHERE key = ? FOR UPDATE", List.of(key));
+      assertRejected(ClaimResult.InFlight.class, () -> attempt(driver::once));
+    }
+    jdbc.update("UPDATE claimlock_effects SET request = '' WHERE key = ?", key);
+    assertRejected(ClaimResult.Mismatch.class, () -> attempt(driver::once));
+
+    Body<SqlExecutor<?>> readOnly =
+        tx -> {
+          tx.execute("SET TRANSACTION READ ONLY", List.of());
+          return attempt(claim -> claim.once(tx, "order", TEXT, EffectsTest::never));
+        };
+    Throwable error = catchThrowable(() -> driver.transaction(readOnly));
+    assertThat(error).isNotInstanceOfAny(ClaimlockException.class, IllegalStateException.class);
+    assertThat(((SQLException) Throwables.getRootCause(error)).getSQLState()).isEqualTo("25006");
+  }
+
+  /** The step's record would be rolled back when Spring closes the second connection. */
+  @ParameterizedTest
+  @CsvSource({
+    "SPRING_JDBC, template", "SPRING_JDBC, used template", "SPRING_JDBC, proxy",
+        "SPRING_JDBC, entities",
+    "JPA, template", "JPA, used template", "JPA, proxy", "JPA, entities"
+  })
+  void refusesSecondPool(Driver driver, String kind) {
+    try (var second = new HikariDataSource();
+        var lock = client.lock(LockOptions.resource(key))) {
+      pool.copyStateTo(second);
+      second.setAutoCommit(false);
+      second.setMinimumIdle(0);
+      var template =
+          new JdbcTemplate(
+              kind.equals("proxy") ? new TransactionAwareDataSourceProxy(second) : second);
+      SqlExecutor<?> other =
+          kind.equals("entities")
+              ? new JpaTransaction(entitiesOn(second))
+              : new JdbcTransaction(template);
+      Body<SqlExecutor<?>> body =
+          tx -> {
+            if (kind.equals("used template")) {
+              template.execute("SELECT 1");
+            }
+            assertRefused("transaction", () -> lock.fence(other));
+            return attempt(claim -> claim.once(other, "order", TEXT, () -> driver.insert(tx)));
+          };
+      assertRefused("transaction", () -> driver.transaction(body));
+    }
+    assertThat(rows()).isEmpty();
+  }
+
+  @ParameterizedTest
+  @EnumSource(names = {"SPRING_JDBC", "JPA"})
+  void acceptsProxyOfOwnPool(Driver driver) throws Exception {
+    var source = new LazyConnectionDataSourceProxy(new TransactionAwareDataSourceProxy(pool));
+    var proxy = new JdbcTransaction(new JdbcTemplate(source));
+    handler =
+        claim ->
+            driver.transaction(
+                tx -> claim.once(proxy, "order", TEXT, () -> Driver.SPRING_JDBC.insert(tx)));
+    assertThat(List.of(attempt(handler))).containsExactly(attempt(handler)).isEqualTo(rows());
+  }
+
+  /** Does what a JTA transaction manager does: it enlists the connection without telling Spring. */
+  @Test
+  void acceptsDistributedTransaction() throws Exception {
+    // By name, because the compiler warns about this class's annotations.
+    var source = new BeanWrapperImpl(Class.forName("org.postgresql.xa.PGXADataSource"));
+    source.setPropertyValue("url", pool.getJdbcUrl());
+    XAConnection xa = ((XADataSource) source.getWrappedInstance()).getXAConnection("postgres", "");
+    Xid id =
+        new Xid() {
+          @Override
+          public int getFormatId() {
+            return 1;
+          }
+
+          @Override
+          public byte[] getGlobalTransactionId() {
+            return key.getBytes(UTF_8);
+          }
+
+          @Override
+          public byte[] getBranchQualifier() {
+            return new byte[1];
+          }
+        };
+    TransactionSynchronizationManager.setActualTransactionActive(true);
+    try {
+      var tx =
+          new JdbcTransaction(
+              new JdbcTemplate(new SingleConnectionDataSource(xa.getConnection(), true)));
+      xa.getXAResource().start(id, XAResource.TMNOFLAGS);
+      String row = attempt(claim -> claim.once(tx, "order", TEXT, () -> Driver.JDBC.insert(tx)));
+      xa.getXAResource().end(id, XAResource.TMSUCCESS);
+      xa.getXAResource().commit(id, true);
+      assertThat(rows()).containsExactly(row);
+    } finally {
+      TransactionSynchronizationManager.setActualTransactionActive(false);
+      xa.close();
+    }
   }
 
   @ParameterizedTest
