@@ -1,0 +1,218 @@
+package io.claimlock.recipes;
+
+import static io.claimlock.StepCodec.TEXT;
+import static io.claimlock.recipes.Servers.ROOT;
+import static io.claimlock.recipes.Servers.attempt;
+import static io.claimlock.recipes.Servers.database;
+import static io.claimlock.recipes.Servers.hikari;
+import static io.claimlock.recipes.Servers.jdbc;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatIllegalStateException;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import io.claimlock.BoundExecutor;
+import io.claimlock.CallException;
+import io.claimlock.CallPendingException;
+import io.claimlock.CallPool;
+import io.claimlock.Claim;
+import io.claimlock.ClaimOptions;
+import io.claimlock.Claimlock;
+import io.claimlock.NoEffectException;
+import io.claimlock.SqlExecutor;
+import io.claimlock.StepCodec;
+import java.nio.file.Files;
+import java.sql.Connection;
+import java.sql.DriverManager;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+import java.util.UUID;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.logging.Level;
+import java.util.logging.Logger;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+
+/** What is specific to Java in late writes. tests/effects has the database faults. */
+@Timeout(60)
+class LateWriteTest {
+  private static final Logger logger = Logger.getLogger("io.claimlock");
+
+  private final String key = UUID.randomUUID().toString();
+  private final List<String> log = new CopyOnWriteArrayList<>();
+  private final Claimlock worker = new Claimlock(Servers.server.settings());
+  private final Claim claim = (Claim) worker.claim(ClaimOptions.key(key));
+  private final AtomicBoolean isDown = new AtomicBoolean();
+
+  @BeforeEach
+  void captureLog() {
+    logger.setLevel(Level.WARNING);
+    logger.setFilter(entry -> log.add(entry.getMessage()));
+  }
+
+  @AfterEach
+  void stop() {
+    worker.close();
+    logger.setFilter(null);
+  }
+
+  private static String charge(
+      Claim claim, SqlExecutor<?> db, Claim.StepFunction<String, String, ?> run) throws Exception {
+    return claim.callOnce(db, "charge", TEXT, run, r -> Optional.empty(), null);
+  }
+
+  private static String never(String reference) {
+    throw new AssertionError("the call must not run");
+  }
+
+  /** Through a client that has none of the worker's late writes. */
+  private String retryElsewhere() throws Exception {
+    claim.close();
+    return attempt(key, next -> charge(next, CallPool.of(database), r -> "retried"));
+  }
+
+  private boolean isPending() {
+    return !jdbc.queryForList("SELECT id FROM claimlock_pending WHERE key = ?", key).isEmpty();
+  }
+
+  private String loggedStatement() {
+    List<String> lines = log.stream().filter(line -> line.contains("SELECT")).toList();
+    assertThat(lines).singleElement().asString().doesNotContain(key);
+    return lines.get(0).substring(lines.get(0).indexOf("SELECT"));
+  }
+
+  /** Commits the intent, loses the reply, and then fails until the test ends the outage. */
+  private SqlExecutor<SQLException> failingAfterIntent(DataSource source) {
+    return (sql, parameters) -> {
+      String reply = isDown.get() ? null : SqlExecutor.of(source).execute(sql, parameters);
+      if (reply == null || sql.contains("claimlock_intend")) {
+        isDown.set(true);
+        throw new SQLException("connection lost", "08006");
+      }
+      return reply;
+    };
+  }
+
+  @ParameterizedTest
+  @ValueSource(strings = {"operator", "retry"})
+  void closedConnection(String remedy) throws Exception {
+    try (Connection connection = DriverManager.getConnection(Servers.URL)) {
+      Claim.StepFunction<String, String, SQLException> run =
+          reference -> {
+            connection.close();
+            throw new NoEffectException("refused");
+          };
+      assertThatThrownBy(() -> charge(claim, SqlExecutor.of(connection), run))
+          .isInstanceOf(CallPendingException.class);
+    }
+    assertThat(isPending()).isTrue();
+    if (remedy.equals("operator")) {
+      jdbc.execute(loggedStatement());
+      assertThat(retryElsewhere()).isEqualTo("retried");
+    } else {
+      assertThat(charge(claim, CallPool.of(database), r -> "paid")).isEqualTo("paid");
+    }
+  }
+
+  /** Closing makes a last try, unless the executor belongs to the handler. */
+  @ParameterizedTest
+  @ValueSource(strings = {"recovered", "down", "bound"})
+  void closingTheClient(String state) throws Exception {
+    SqlExecutor<SQLException> failing = failingAfterIntent(database);
+    SqlExecutor<?> db =
+        state.equals("bound") ? (BoundExecutor<SQLException>) failing::execute : failing;
+    assertThatThrownBy(() -> charge(claim, db, LateWriteTest::never)).hasMessage("connection lost");
+    isDown.set(state.equals("down"));
+    worker.close();
+    assertThat(isPending()).isEqualTo(!state.equals("recovered"));
+    if (isPending()) {
+      jdbc.execute(loggedStatement());
+    }
+    assertThat(retryElsewhere()).isEqualTo("retried");
+  }
+
+  @Test
+  void schema1AsksForAnUpgrade() throws Exception {
+    var old = new DriverManagerDataSource(Servers.createDatabase());
+    new JdbcTemplate(old).execute(Files.readString(ROOT.resolve("tests/compat/v4/schema.sql")));
+    assertThatThrownBy(() -> charge(claim, failingAfterIntent(old), LateWriteTest::never))
+        .hasMessage("connection lost");
+    isDown.set(false);
+    worker.close();
+    assertThat(log).singleElement().asString().contains("may stay pending", "claimlock schema");
+  }
+
+  @Test
+  void interruptBeforeTheCall() throws Exception {
+    SqlExecutor<SQLException> db =
+        (sql, parameters) -> {
+          String reply = SqlExecutor.of(database).execute(sql, parameters);
+          if (sql.contains("claimlock_confirm")) {
+            Thread.currentThread().interrupt();
+          }
+          return reply;
+        };
+    assertThatThrownBy(() -> charge(claim, db, LateWriteTest::never))
+        .isInstanceOf(CallException.class);
+    assertThat(Thread.interrupted()).isTrue();
+    assertThat(retryElsewhere()).isEqualTo("retried");
+  }
+
+  /** The pool is exhausted. A routing data source would send the late write to another tenant. */
+  @ParameterizedTest
+  @ValueSource(booleans = {false, true})
+  void interruptAfterTheCall(boolean isRouted) throws Exception {
+    Thread request = Thread.currentThread();
+    var taken = new ArrayList<Connection>();
+    try (var pool = hikari(1, Duration.ZERO)) {
+      var source =
+          new DelegatingDataSource(pool) {
+            @Override
+            public Connection getConnection() throws SQLException {
+              boolean isOther = isRouted && !Thread.currentThread().equals(request);
+              return isOther
+                  ? DriverManager.getConnection(Servers.URL + "&ApplicationName=other")
+                  : pool.getConnection();
+            }
+          };
+      Claim.StepFunction<String, String, SQLException> run =
+          reference -> {
+            taken.add(pool.getConnection());
+            request.interrupt();
+            return "paid";
+          };
+      assertThatThrownBy(() -> charge(claim, CallPool.of(source), run))
+          .isInstanceOf(CallPendingException.class);
+      assertThat(Thread.interrupted()).isTrue();
+      taken.get(0).close();
+      worker.close();
+    }
+    assertThat(isPending()).isEqualTo(isRouted);
+  }
+
+  @ParameterizedTest
+  @ValueSource(strings = {"unencodable", "too large", "not JSON"})
+  void unstorableResultIsAUsageError(String kind) {
+    StepCodec<String> codec =
+        kind.equals("not JSON") ? StepCodec.json(text -> text, json -> json) : TEXT;
+    String result =
+        kind.equals("too large") ? "x".repeat(70_000) : kind.equals("not JSON") ? "{" : "\ud800";
+    assertThatIllegalStateException()
+        .isThrownBy(
+            () -> claim.callOnce(database, "charge", codec, r -> result, r -> Optional.empty()))
+        .withMessageContainingAll(claim.reference("charge"), "has happened", "java.lang.String");
+    assertThat(isPending()).isTrue();
+    assertThatIllegalStateException().isThrownBy(() -> claim.complete(null));
+  }
+}

@@ -1,0 +1,97 @@
+package io.claimlock.recipes;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import java.io.IOException;
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import javax.sql.DataSource;
+import liquibase.integration.spring.SpringLiquibase;
+import org.flywaydb.core.Flyway;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
+import org.springframework.context.annotation.AnnotationConfigApplicationContext;
+import org.springframework.core.io.DefaultResourceLoader;
+import org.springframework.core.io.FileSystemResource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
+
+/** The recipes of "Migration tools". */
+@Timeout(120)
+class MigrationTest {
+  private static final Path SCHEMA = Servers.ROOT.resolve("src/ledger/effects.sql");
+
+  private final DataSource database = new DriverManagerDataSource(Servers.createDatabase());
+  private final JdbcTemplate jdbc = new JdbcTemplate(database);
+  private ClassLoader classPath;
+  @TempDir Path resources;
+
+  @BeforeEach
+  void saveSchema() throws IOException {
+    Files.copy(SCHEMA, Files.createDirectory(resources.resolve("db")).resolve("claimlock.sql"));
+    classPath =
+        new URLClassLoader(new URL[] {resources.toUri().toURL()}, getClass().getClassLoader());
+  }
+
+  private void assertInstalled() {
+    String functions =
+        "SELECT proname, prosrc FROM pg_proc WHERE proname LIKE 'claimlock%' ORDER BY 1, 2";
+    assertThat(jdbc.queryForList(functions))
+        .isNotEmpty()
+        .isEqualTo(Servers.jdbc.queryForList(functions));
+  }
+
+  private void runLiquibase(String name, String changelog) throws Exception {
+    System.setProperty("liquibase.analytics.enabled", "false");
+    Files.writeString(resources.resolve(name), changelog);
+    var liquibase = new SpringLiquibase();
+    liquibase.setDataSource(database);
+    liquibase.setResourceLoader(new DefaultResourceLoader(classPath));
+    liquibase.setChangeLog("classpath:" + name);
+    liquibase.afterPropertiesSet();
+  }
+
+  @Test
+  void liquibase() throws Exception {
+    String page = Servers.page();
+    int start = page.indexOf("databaseChangeLog:");
+    String changelog = page.substring(start, page.indexOf("```", start));
+    assertThatThrownBy(() -> runLiquibase("control.yaml", changelog.replace("false", "true")))
+        .hasMessageContaining("Unterminated dollar quote");
+    runLiquibase("changelog.yaml", changelog);
+    assertInstalled();
+  }
+
+  @Test
+  void flyway() throws IOException {
+    Files.copy(SCHEMA, resources.resolve("R__claimlock.sql"));
+    Flyway.configure().dataSource(database).locations("filesystem:" + resources).load().migrate();
+    assertInstalled();
+  }
+
+  @Test
+  void springInitializer() throws IOException {
+    var control = new ResourceDatabasePopulator(new FileSystemResource(SCHEMA));
+    assertThatThrownBy(() -> control.execute(database))
+        .hasStackTraceContaining("Unterminated dollar quote");
+    control.setSeparator("^^^ END OF SCRIPT ^^^");
+    assertThatThrownBy(() -> control.execute(database)).hasStackTraceContaining("syntax error");
+    try (var context = new AnnotationConfigApplicationContext()) {
+      context.setResourceLoader(new DefaultResourceLoader(classPath));
+      context.registerBean(JdbcTemplate.class, () -> jdbc);
+      context.registerBean(TransactionTemplate.class, new JdbcTransactionManager(database));
+      context.register(ClaimlockSchema.class);
+      context.refresh();
+    }
+    assertInstalled();
+    Servers.assertDocumented(ClaimlockSchema.class);
+  }
+}
