@@ -4,6 +4,9 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.lang.ProcessBuilder.Redirect;
+import java.net.InetSocketAddress;
+import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
@@ -22,6 +25,8 @@ import java.util.regex.Pattern;
 public final class TestServer implements AutoCloseable {
   private final Path directory;
   private final List<String> flags;
+  // Outlives close(), after which start() may follow. Garbage collection closes it.
+  private final Socket reservation = new Socket();
   private String address = "127.0.0.1:0";
   private volatile Process process;
 
@@ -41,7 +46,20 @@ public final class TestServer implements AutoCloseable {
   public TestServer(Path directory, String... flags) throws IOException {
     this.directory = directory;
     this.flags = List.of(flags);
+    reservePort();
     start();
+  }
+
+  /**
+   * Binds a port without listening, so that the kernel assigns it to nobody else while the server
+   * is down. Only Linux lets the server listen on such a port.
+   */
+  private void reservePort() throws IOException {
+    if (System.getProperty("os.name").equals("Linux")) {
+      reservation.setReuseAddress(true);
+      reservation.bind(new InetSocketAddress("127.0.0.1", 0));
+      address = "127.0.0.1:" + reservation.getLocalPort();
+    }
   }
 
   public String endpoint() {
@@ -52,19 +70,27 @@ public final class TestServer implements AutoCloseable {
     return new Settings().endpoint(endpoint());
   }
 
+  /** Returns the server's log, across restarts. */
+  public String log() {
+    try {
+      return new String(Files.readAllBytes(directory.resolve("log")), UTF_8);
+    } catch (IOException e) {
+      throw new UncheckedIOException(e);
+    }
+  }
+
   /** Starts the server, with the same port and data as before. */
   public void start() throws IOException {
-    Path log = directory.resolve("log");
     var command = command("serve", "--grpc-addr", address, "--http-addr", "127.0.0.1:0");
     command.command().addAll(List.of("--data-dir", directory.resolve("data").toString()));
     command.command().addAll(List.of("--store-timeout", "5s"));
     command.command().addAll(flags);
     // Standard input is a pipe, which closes even if this JVM is killed.
     command.environment().put("CLAIMLOCK_EXIT_ON_STDIN_CLOSE", "true");
-    process = command.redirectError(log.toFile()).start();
+    process = command.redirectError(Redirect.appendTo(directory.resolve("log").toFile())).start();
     Matcher line = Pattern.compile("gRPC on (\\S+)").matcher(firstLine(process));
     if (!line.find()) {
-      throw new IOException("claimlock did not start: " + Files.readString(log));
+      throw new IOException("claimlock did not start: " + log());
     }
     address = line.group(1);
   }

@@ -26,8 +26,11 @@ import io.opentelemetry.sdk.trace.SdkTracerProvider;
 import io.opentelemetry.sdk.trace.export.SimpleSpanProcessor;
 import io.opentelemetry.sdk.trace.export.SpanExporter;
 import java.io.IOException;
+import java.net.BindException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
+import java.net.Socket;
+import java.net.URI;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -41,6 +44,8 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -50,6 +55,11 @@ import org.junit.jupiter.params.provider.ValueSource;
 class ClaimlockTest {
   private static TestServer server;
   private static Claimlock client;
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
 
   @BeforeAll
   static void start(@TempDir Path directory) throws IOException {
@@ -304,6 +314,18 @@ class ClaimlockTest {
         server.signal("CONT");
       }
     }
+  }
+
+  @Test
+  void aStoppedServerKeepsItsPort(@TempDir Path directory) throws IOException {
+    var stopped = new TestServer(directory);
+    stopped.close();
+    var address = new InetSocketAddress("127.0.0.1", URI.create(stopped.endpoint()).getPort());
+    try (var other = new Socket()) {
+      // Without SO_REUSEADDR, binding conflicts whenever the kernel's choice of a port would.
+      assertThatThrownBy(() -> other.bind(address)).isInstanceOf(BindException.class);
+    }
+    assertThat(stopped.log()).contains("stopped");
   }
 
   @Test

@@ -6,8 +6,6 @@ import io.claimlock.Claimlock;
 import io.claimlock.LockOptions;
 import io.claimlock.TestServer;
 import java.io.IOException;
-import java.net.InetAddress;
-import java.net.ServerSocket;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
@@ -24,6 +22,8 @@ import net.javacrumbs.shedlock.spring.annotation.SchedulerLock;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
@@ -58,6 +58,11 @@ class ClaimlockLockProviderTest {
       work.run();
     }
   }
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
 
   @BeforeAll
   static void start(@TempDir Path directory) throws IOException {
@@ -108,16 +113,14 @@ class ClaimlockLockProviderTest {
   }
 
   @Test
-  void timesAboveAQuorumsLimit() throws IOException {
+  void timesAboveAQuorumsLimit(@TempDir Path directory) throws IOException {
     var members = new HashMap<String, Process>();
     try {
       while (members.size() < 3) {
-        var free = new ServerSocket(0, 1, InetAddress.getLoopbackAddress());
-        free.close();
-        String port = Integer.toString(free.getLocalPort());
+        String socket = directory.resolve(members.size() + ".sock").toString();
         var redis =
-            new ProcessBuilder("redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "");
-        members.put("redis://127.0.0.1:" + port, redis.start());
+            new ProcessBuilder("redis-server", "--port", "0", "--unixsocket", socket, "--save", "");
+        members.put("unix://" + socket, redis.start());
       }
       String urls = "--lock-quorum-url=" + String.join(",", members.keySet());
       var wait = Duration.ofSeconds(30);

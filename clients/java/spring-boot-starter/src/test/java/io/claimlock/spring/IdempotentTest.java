@@ -61,6 +61,8 @@ import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.Arguments;
@@ -264,6 +266,11 @@ class IdempotentTest {
       run();
     }
   }
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
 
   @BeforeAll
   static void start(@TempDir Path directory) throws IOException {

@@ -29,6 +29,8 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIf;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
@@ -58,6 +60,11 @@ class StarterTest {
 
   private final String key = UUID.randomUUID().toString();
   private final Charge charge = new Charge(key, new BigDecimal("12.50"));
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
 
   @BeforeAll
   static void start(@TempDir Path directory) throws IOException {

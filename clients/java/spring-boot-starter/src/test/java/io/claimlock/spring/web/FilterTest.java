@@ -41,6 +41,8 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.springframework.aop.framework.ProxyFactory;
@@ -219,14 +221,22 @@ class FilterTest {
     void onMissing() {}
   }
 
+  private static TestServer server;
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
+
   @BeforeAll
   static void start() {
+    server = TestServer.throwaway();
     context =
         SpringApplication.run(
             Application.class,
             "--server.address=127.0.0.1",
             "--server.port=0",
-            "--claimlock.endpoint=" + TestServer.throwaway().endpoint(),
+            "--claimlock.endpoint=" + server.endpoint(),
             "--claimlock.http.paths=/**",
             "--claimlock.http.methods=post",
             "--claimlock.http.fail-open=true",

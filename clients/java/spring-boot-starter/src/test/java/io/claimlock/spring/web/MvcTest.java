@@ -25,6 +25,8 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -156,8 +158,16 @@ class MvcTest {
     }
   }
 
+  private static TestServer server;
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
+
   @BeforeAll
   static void start() {
+    server = TestServer.throwaway();
     context =
         SpringApplication.run(
             Application.class,
@@ -166,7 +176,7 @@ class MvcTest {
             // Spring Security's firewall would reject the unusual paths.
             "--spring.security.filter.dispatcher-types=include",
             "--spring.mvc.async.request-timeout=1s",
-            "--claimlock.endpoint=" + TestServer.throwaway().endpoint(),
+            "--claimlock.endpoint=" + server.endpoint(),
             "--claimlock.http.paths=/pay,/raw,/late/{*kind}",
             "--claimlock.http.shared=true",
             "--claimlock.http.max-wait=30s",
