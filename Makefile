@@ -22,12 +22,15 @@ SEED ?=
 # For `make bench-replication`: another claimlock binary to compare standalone throughput with.
 BASELINE_BIN ?=
 
-# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=fe242b28
-RELEASES := 00f1899 8162bfa fe242b28
+# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=01565665
+RELEASES := 00f1899 8162bfa fe242b28 01565665
 released := $(RELEASES:%=target/released/%/claimlock)
-latest-source := target/released/fe242b28/source
+latest-source := target/released/01565665/source
 # The first release has no client fixtures.
-client-sources := $(patsubst %,target/released/%/source,$(filter-out 00f1899,$(RELEASES)))
+released-clients := $(patsubst %,target/released/%/clients-built,$(filter-out 00f1899,$(RELEASES)))
+# The releases that have the checkout services of tests/effects.
+step-releases := $(filter-out 00f1899 8162bfa fe242b28,$(RELEASES))
+released-checkouts := $(foreach file,clients-built claimlock-rust-checkout,$(step-releases:%=target/released/%/$(file)))
 
 version := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=12 --exclude '*' --dirty 2>/dev/null),unknown)
@@ -273,7 +276,7 @@ test-upgrade: test-upgrade-servers test-upgrade-clients ## Check this version ag
 test-upgrade-servers: test-needs $(released) ## Run each released binary and this one on the same data.
 	RELEASES='$(RELEASES)' $(nextest) ignored-upgrade $(full)
 
-test-upgrade-clients: test-needs all-clients $(RELEASES:%=target/released/%/source) ## Run each release's client tests against these clients.
+test-upgrade-clients: test-needs all-clients $(RELEASES:%=target/released/%/source) $(released-checkouts) ## Run each release's client tests against these clients, and its clients against this schema.
 	cargo test $(workspace) --no-run
 	for release in $(RELEASES); do for script in tests/compat/clients/$(TEST)*.sh; do \
 		$(on-debug-binary) $$script $(CURDIR)/target/released/$$release/source || exit; done; done
@@ -297,12 +300,11 @@ test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission t
 	else echo 'SKIPPED test-disk-full: this user cannot mount a tmpfs'; fi
 
 # Redis 7.0 writes the oldest DUMP format, which every supported server can restore.
-compat-fixtures: test-needs clients $(released) $(client-sources) ## Record the fixtures in tests/compat with the released binaries and clients.
+compat-fixtures: test-needs clients $(released) $(released-clients) $(released-checkouts) ## Record the fixtures in tests/compat with the released binaries and clients.
 	@$(needs) redis-7 go java
-	for source in $(client-sources); do \
-		(cd $$source/clients/typescript && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build) && \
-		(cd $$source && $(mvn) -DskipTests package) || exit; done
 	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) ignored-record
+	$(if $(filter 01565665,$(RELEASES)),cd target/released/01565665 && RECORD=1 CHECKOUT_ROOT=$$PWD/source CLAIMLOCK_BIN=$$PWD/claimlock \
+		RUST_CHECKOUT=$$PWD/claimlock-rust-checkout $(CURDIR)/$(pytest) $(CURDIR)/tests/effects/test_released_rows.py -k test_record)
 
 .PRECIOUS: target/released/%/source
 target/released/%/source:
@@ -311,9 +313,21 @@ target/released/%/source:
 	mv $@.partial $@
 
 target/released/%/claimlock: | target/released/%/source
-	cd $(@D)/source && cargo build --release --locked --target-dir target
-	mv $(@D)/source/target/release/claimlock $@
-	rm -rf $(@D)/source/target
+	cd $(@D)/source && cargo build --release --locked --target-dir ../build
+	mv $(@D)/build/release/claimlock $@
+	rm -rf $(@D)/build
+
+target/released/%/claimlock-rust-checkout: | target/released/%/source
+	cd $(@D)/source && cargo build --locked --target-dir ../build --package claimlock-conformance --bin $(@F)
+	mv $(@D)/build/debug/$(@F) $@
+	rm -rf $(@D)/build
+
+target/released/%/clients-built: | target/released/%/source
+	@$(needs) node go java
+	cd $(@D)/source/clients/typescript && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build
+	cd $(@D)/source && $(mvn) -DskipTests package
+	$(if $(filter $*,$(step-releases)),CGO_ENABLED=0 go -C $(@D)/source/clients/go build -o ../../target/go/ ./internal/effects/checkout)
+	touch $@
 
 test-needs:
 	@$(needs) $(test-tools)
@@ -370,6 +384,7 @@ proto-lint: typescript-client ## Lint the wire contract and compare it with the 
 	$(buf) breaking proto --against tests/compat/v1/contract.binpb
 	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
 	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
+	$(buf) breaking proto --against tests/compat/v4/contract.binpb.gz
 
 client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript and Python clients, and check their stubs.
 

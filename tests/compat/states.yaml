@@ -169,7 +169,7 @@ shared locks:
       - *release
       - [AcquireLock, c, *shared, *acquired]
 
-# The remaining groups need format version 3. Their fixtures are recorded with --compress-responses and --ledger-cache-ttl.
+# These groups need format version 3. Their fixtures are recorded with --compress-responses and --ledger-cache-ttl.
 v3 claims:
   compressed:
     write: [*claim, [Complete, a, *large, {completed: {}}]]
@@ -196,3 +196,26 @@ v3 quorum locks:
   forced after its release:
     write: [[AcquireLock, a, {holdAtLeast: 3600s}, *acquired], *release, [ForceReleaseLock, "", {reason: test}, {}]]
     read: [*release, *next]
+
+# These groups need format version 4. Their fixtures are recorded with --record-data-loss.
+v4 claims:
+  # Applications store both values, and derive references from the identity.
+  identified:
+    write:
+      - - Claim
+        - a
+        - &order {scope: anna, operation: charge, lease: 3600s, jsonBody: {$bytes: '{"cents": 4200}'}}
+        - claimed: {identity: {$save: identity}, requestDigest: {$save: digest}}
+    read:
+      - [Claim, a, *order, &identified {claimed: {identity: "${identity}", requestDigest: "${digest}"}}]
+      - [Abandon, a, {scope: anna, effect: ABANDON_EFFECT_UNKNOWN}, {abandoned: {}}]
+      - [Claim, b, *order, *identified]
+  # An etag also identifies the recorded losses.
+  inspected after a data loss:
+    write: [*strict, *unknown, [InspectClaim, "", {}, {claim: {etag: {$save: etag}}}]]
+    read: [[ResolveInspectedClaim, "", {etag: "${etag}", reason: test, forget: {}}, {resolved: true}], *fresh]
+
+v4 quorum locks:
+  renewed:
+    write: [*acquire, &renew [RenewLock, a, {}, {renewed: {fencingToken: "${fence}"}}]]
+    read: [*renew, *release, *next]

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const ALL: &[&str] = &["claims", "receipts", "locks", "shared locks"];
+const RECORD_LOSS: &[&str] = &["--record-data-loss=restore-1"];
 const ENCRYPTION_KEY: &str = "test AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 /// The fencing tokens and receipts that the writer returned, by state.
@@ -52,13 +53,17 @@ const V3: Release = Release {
     format: 3,
     commit: "fe242b28",
 };
+const V4: Release = Release {
+    format: 4,
+    commit: "01565665",
+};
 
 impl Release {
     /// The releases that `make` has built.
     fn selected() -> Vec<Self> {
         let commits = std::env::var_os("RELEASES").expect("RELEASES is set by make");
         let find = |commit| {
-            [V1, V2, V3]
+            [V1, V2, V3, V4]
                 .into_iter()
                 .find(|release| release.commit == commit)
         };
@@ -100,9 +105,11 @@ struct Variant {
 }
 
 impl Variant {
-    /// The groups of states in the fixtures. Those of version 3 have only what version 2 lacks.
+    /// The groups of states in the fixtures. From version 3, they have only what earlier versions lack.
     fn recorded_groups(self) -> &'static [&'static str] {
         match (self.release, self.backend) {
+            (V4, Backend::Quorum) => &["v4 quorum locks"],
+            (V4, _) => &["v4 claims"],
             (V3, Backend::Quorum) => &["v3 quorum locks"],
             (V3, _) => &["v3 claims"],
             (_, Backend::Quorum) => &["locks"],
@@ -112,15 +119,12 @@ impl Variant {
 
     /// Every group of states that the release supports.
     fn groups(self) -> Vec<&'static str> {
-        let inherited = match self.release {
-            V3 => Self {
-                release: V2,
-                ..self
-            }
-            .groups(),
-            _ => Vec::new(),
+        let release = match self.release {
+            V4 => V3,
+            V3 => V2,
+            _ => return self.recorded_groups().to_vec(),
         };
-        [&inherited, self.recorded_groups()].concat()
+        [&Self { release, ..self }.groups(), self.recorded_groups()].concat()
     }
 }
 

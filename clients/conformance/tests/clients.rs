@@ -10,6 +10,10 @@ mod rust_v1;
 #[allow(deprecated, clippy::all, reason = "the program is never edited")]
 #[path = "../../../tests/compat/v3/rust_v3.rs"]
 mod rust_v3;
+#[rustfmt::skip]
+#[allow(deprecated, clippy::all, reason = "the program is never edited")]
+#[path = "../../../tests/compat/v4/rust_v4.rs"]
+mod rust_v4;
 
 #[path = "clients/election.rs"]
 mod election;
@@ -28,7 +32,7 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const COMPAT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/compat");
@@ -195,12 +199,15 @@ fn checkout() -> Vec<Trial> {
     };
     let mut tests = vec![
         pytest("python", "schema", ""),
+        pytest("python", "upgrade", ""),
+        pytest("python", "hosting", ""),
         pytest("python", "manual", ""),
         pytest("languages", "takeover", ""),
     ];
     for language in ["rust", "typescript", "python", "go", "java"] {
         let group = format!("conformance::{language}");
-        tests.push(pytest(&group, "clients", language));
+        let subjects = ["clients", "database_faults", "released_rows"];
+        tests.extend(subjects.map(|subject| pytest(&group, subject, language)));
     }
     tests
 }
@@ -253,6 +260,7 @@ fn released_programs() -> Vec<Trial> {
             rust_v3::run(&format!("http://{}", server.grpc())).await;
             Ok(())
         }),
+        with_server("compat::rust_v4", rust_steps),
         with_server("compat::python_v1", async move |server| {
             script(command(PYTHON, "python"), "python_v1.py", server)
         }),
@@ -264,7 +272,9 @@ fn released_programs() -> Vec<Trial> {
     ];
     let names = ["go", "java", "python", "typescript", "gateway"].into_iter();
     let programs = names.flat_map(|name| [(name, "2"), (name, "3")]);
-    for (name, version) in programs.chain([("operator", "3")]) {
+    // tests/effects/test_released_rows.py runs the other programs of v4/.
+    let others = [("operator", "3"), ("gateway", "4"), ("operator", "4")];
+    for (name, version) in programs.chain(others) {
         tests.push(with_server(
             &format!("compat::{name}_v{version}"),
             async move |server| {
@@ -277,6 +287,29 @@ fn released_programs() -> Vec<Trial> {
         ));
     }
     tests
+}
+
+/// Runs `rust_v4` on application schema 1, and again after the upgrade to today's.
+async fn rust_steps(server: &Server) -> Result<(), Failed> {
+    let mut postgres = command(&format!("{CLIENTS}/../tests/effects/postgres.sh"), ".")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut url = String::new();
+    BufReader::new(postgres.stdout.as_mut().unwrap()).read_line(&mut url)?;
+    let (mut db, connection) = tokio_postgres::connect(url.trim(), tokio_postgres::NoTls).await?;
+    tokio::spawn(connection);
+    // The script has applied today's schema.
+    db.batch_execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        .await?;
+    for path in ["tests/compat/v4/schema.sql", "src/ledger/effects.sql"] {
+        db.batch_execute(&fs::read_to_string(format!("{CLIENTS}/../{path}"))?)
+            .await?;
+        rust_v4::run(&format!("http://{}", server.grpc()), &mut db, path).await;
+    }
+    // This closes its standard input, which stops it.
+    postgres.wait()?;
+    Ok(())
 }
 
 /// Loads the keys that the released clients stored into the server's embedded Redis.

@@ -4,11 +4,15 @@
 #   tests/compat/clients/go.sh SOURCE [GO_TEST_FLAG...]
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
-released=$(cd "$1" && pwd)/clients/go
+source=$(cd "$1" && pwd)
+released=$source/clients/go
 [[ -d $released ]] || exit 0
-copy=$root/target/compat-clients/go
-rm -rf "$copy"
+tree=$root/target/compat-clients/go
+copy=$tree/clients/go
+rm -rf "$tree"
 mkdir -p "$copy"
+# The tests of steps start PostgreSQL with the release's application schema.
+ln -s "$source"/{src,tests} "$tree"
 cp -R "$root/clients/go/." "$copy"
 find "$copy" -name '*_test.go' -delete
 (cd "$released" && find . -name '*_test.go' -exec cp --parents --no-preserve=mode --target-directory "$copy" {} +)

@@ -3,7 +3,8 @@
 #
 #   tests/compat/clients/java.sh SOURCE [MAVEN_OPTION...]
 set -euo pipefail
-released=$(realpath "$1")/clients/java
+source=$(realpath "$1")
+released=$source/clients/java
 shift
 [[ -d $released ]] || exit 0
 CLAIMLOCK_BIN=$(realpath "$CLAIMLOCK_BIN")
@@ -11,6 +12,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../../.."
 copy=target/compat-clients/java
 rm -rf "$copy"
 mkdir -p "$copy"
+# The tests of steps start PostgreSQL with the release's application schema.
+ln -s "$source"/{src,tests} "$copy"
 tar -c --exclude target --exclude src/test/java proto clients/java | tar -xC "$copy"
 # TestServer has moved from the tests into the client.
 (cd "$released" && tar -c --exclude TestServer.java ./*/src/test) | tar -xC "$copy/clients/java"

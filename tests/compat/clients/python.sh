@@ -16,6 +16,8 @@ mkdir -p "$copy/clients/python"
 cp -R --no-preserve=mode "$source"/{README.md,docs} "$copy"
 cp -R --no-preserve=mode "$source"/clients/python/{README.md,docs,pyproject.toml,tests} "$copy/clients/python"
 cp -R "$root/clients/python/src" "$copy/clients/python"
+# The tests of steps start PostgreSQL with the release's application schema.
+ln -s "$source"/{src,tests} "$copy"
 
 exceptions=()
 while read -r releases test; do

@@ -6,14 +6,19 @@
 set -euo pipefail
 shopt -s globstar nullglob
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
-released=$(cd "$1" && pwd)/clients/typescript
+source=$(cd "$1" && pwd)
+released=$source/clients/typescript
 shift
 [[ -d $released ]] || exit 0
-copy=$root/target/compat-clients/typescript
-rm -rf "$copy"
+tree=$root/target/compat-clients/typescript
+copy=$tree/clients/typescript
+rm -rf "$tree"
 mkdir -p "$copy/dist"
+# The tests of steps start PostgreSQL with the release's application schema.
+ln -s "$source"/{src,tests} "$tree"
 cd "$copy"
 cp -R --no-preserve=mode "$released"/{test,docs,README.md,tsconfig.json} "$root/clients/typescript/package.json" .
+[[ ! -d test/effects ]] || install -D -m 644 {"$released",.}/conformance/transaction.ts
 cp -R "$root/clients/typescript/dist/src" dist
 cp -R dist/src .
 ln -s "$root/clients/typescript/node_modules" .

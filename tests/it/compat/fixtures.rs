@@ -2,8 +2,8 @@
 //!
 //! They are restored into servers whose clocks are set to the time of the snapshot, so they never expire.
 
-use super::{BACKENDS, Backend, ROOT, Release, Saved, Stores, V1, V2, V3, Variant};
-use super::{compression, read, start_redis, wait_for_queue, write};
+use super::{BACKENDS, Backend, RECORD_LOSS, ROOT, Release, Saved, Stores, Variant};
+use super::{V1, V2, V3, V4, compression, read, start_redis, wait_for_queue, write};
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
 use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
@@ -125,6 +125,7 @@ async fn record_states(variant: Variant) {
     let stores = Stores::start(variant, ledger_url).await;
     let flags = match variant.release {
         V3 => compression::FLAGS,
+        V4 => RECORD_LOSS,
         _ => &[],
     };
     let server = stores.serve_with(&variant.release.binary(), flags).await;
@@ -163,7 +164,12 @@ async fn record_clients(release: Release) {
     let server = Program::serve_binary(&release.binary(), &flags).await;
     let Release { format, commit } = release;
     let clients = format!("{ROOT}/target/released/{commit}/source/clients");
-    for name in ["go", "java", "python", "typescript", "gateway"] {
+    let names: &[&str] = match release {
+        // tests/effects/test_released_rows.py records the clients' rows.
+        V4 => &["gateway"],
+        _ => &["go", "java", "python", "typescript", "gateway"],
+    };
+    for &name in names {
         run(Command::new(format!("{ROOT}/tests/compat/run.sh"))
             .arg(format.to_string())
             .args([name, &clients])
@@ -287,6 +293,11 @@ async fn v3_is_readable() {
     read_everything(V3).await;
 }
 
+#[tokio::test]
+async fn v4_is_readable() {
+    read_everything(V4).await;
+}
+
 async fn read_everything(version: Release) {
     for variant in version.variants(BACKENDS) {
         let restored = Restored::start(variant).await;
@@ -358,6 +369,23 @@ async fn v3_marker_reveals_data_loss() {
         (losses().await > 0.0).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn v4_data_loss_stays_on_record() {
+    for (backend, store) in [(Backend::Redis, "redis"), (Backend::Ledger, "cache")] {
+        let restored = Restored::start(V4.variants(&[backend]).next().unwrap()).await;
+        // With a ledger, the record must come from its table.
+        let is_wanted = |key: &str| backend == Backend::Redis || key != "cl:m:losses";
+        restored.restore_keys(is_wanted).await;
+        let server = restored.stores.serve(FILE).await;
+        let shell = Shell::new(server.grpc);
+        let loss = shell.run("data-loss ls -o json", &[]).await.json();
+        assert!(
+            loss["id"] == "6174542d7efd" && loss["store"] == store,
+            "{loss}"
+        );
+    }
 }
 
 /// The restored ledger keeps its ID, because the database `postgres` has a fixed OID since PostgreSQL 15.

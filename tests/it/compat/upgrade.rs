@@ -1,6 +1,6 @@
 //! Upgrades from the released binaries, and servers of two versions on the same stores.
 
-use super::{ALL, BACKENDS, Backend, Release, Stores, V1, Variant};
+use super::{ALL, BACKENDS, Backend, RECORD_LOSS, Release, Stores, V1, Variant};
 use super::{client, read, wait_for_queue, write};
 use crate::support::BOUND;
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
@@ -79,6 +79,40 @@ async fn markers_keep_their_keys() {
             (count == 2).then_some(())
         })
         .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn data_loss_records_are_shared() {
+    use crate::support::eventually;
+    for release in Release::selected().into_iter().filter(|r| r.format >= 4) {
+        let old = release.binary();
+        for variant in release.variants(WITHOUT_QUORUM).filter(|v| !v.encrypted) {
+            for [first, second] in [[&old, FILE], [FILE, &old]] {
+                let database = Database::empty().await;
+                let ledger_url = (variant.backend == Backend::Ledger).then(|| database.url());
+                let stores = Stores::start(variant, ledger_url).await;
+                let servers = [
+                    stores.serve_with(first, RECORD_LOSS).await,
+                    stores.serve(second).await,
+                ];
+                let [first, second] = servers.each_ref().map(|server| Shell::new(server.grpc));
+                let loss = eventually("the loss to be listed", async || {
+                    let listed = second.exits(0, "data-loss ls -o json").await;
+                    (!listed.stdout.is_empty()).then(|| listed.json())
+                })
+                .await;
+                let id = loss["id"].as_str().unwrap();
+                let acknowledge = format!("data-loss acknowledge {id} --reason r");
+                second.exits(0, &acknowledge).await;
+                eventually("the acknowledgement to arrive", async || {
+                    let listed = first.stdout(0, "data-loss ls").await;
+                    listed.is_empty().then_some(())
+                })
+                .await;
+            }
+        }
     }
 }
 
