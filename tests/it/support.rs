@@ -29,6 +29,7 @@ pub mod outcome;
 pub mod pages;
 pub mod pgbouncer;
 pub mod pipeline;
+mod ports;
 pub mod postgres;
 pub mod program;
 pub mod raw;
@@ -45,35 +46,12 @@ pub mod stores;
 pub mod stream;
 pub mod terminal;
 pub mod topology;
+mod waiting;
 
 pub use claimlock_conformance::proxy;
 pub use claimlock_test_macros::behaviour;
 pub use fixture::Fixture;
 pub use outcome::Outcome;
+pub use ports::{free_address, free_port};
 pub use stores::{Backend, Stores};
-
-use std::net::{Ipv4Addr, TcpListener};
-use std::time::{Duration, Instant};
-
-/// The time limit for something that must happen, on a loaded machine.
-pub const BOUND: Duration = Duration::from_secs(45);
-
-/// Waits until `check` returns a value; panics with `what` after [`BOUND`].
-pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + BOUND;
-    let mut pause = Duration::from_millis(4);
-    loop {
-        if let Some(value) = check().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 5 / 4).min(Duration::from_millis(40));
-    }
-}
-
-/// A port on 127.0.0.1 that is currently unused.
-pub fn free_port() -> u16 {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
-    listener.local_addr().expect("a bound address").port()
-}
+pub use waiting::{BOUND, eventually, saw};

@@ -77,6 +77,13 @@ impl Process {
     }
 }
 
+/// For `Drop`: prints the end of a log if the test is failing.
+pub fn print_on_failure(name: &str, log: &Path) {
+    if std::thread::panicking() {
+        eprintln!("--- the log of {name}:\n{}", tail(log));
+    }
+}
+
 /// The last lines of a log, which may not exist.
 pub fn tail(log: &Path) -> String {
     let log = fs::read(log).unwrap_or_default();
@@ -89,5 +96,6 @@ pub fn tail(log: &Path) -> String {
 impl Drop for Process {
     fn drop(&mut self) {
         self.signal(Signal::SIGKILL);
+        print_on_failure(&format!("process {}", self.group), &self.log);
     }
 }

@@ -176,7 +176,7 @@ impl Drop for Server {
 
 /// Binds a free port without listening. The kernel then assigns it to nobody else, even while the
 /// server is down, and `SO_REUSEADDR` lets the server listen on it.
-fn reserve_port() -> std::io::Result<(TcpSocket, SocketAddr)> {
+pub fn reserve_port() -> std::io::Result<(TcpSocket, SocketAddr)> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;

@@ -330,12 +330,8 @@ async fn port_in_use() {
 #[tokio::test]
 async fn listens_on_the_configured_port() {
     let redis = RedisServer::start().await;
-    // On 127.0.0.1, another test could take the port before the server does.
-    let free = TcpListener::bind("127.0.0.2:0").await.unwrap();
-    let address = free.local_addr().unwrap();
-    drop(free);
-    let server = Program::serve_on(&address.to_string(), &redis.url(), &[]).await;
-    assert_eq!(server.grpc, address);
+    // `Program` chooses both ports, and asserts that the server announces them.
+    let server = Program::serve(&redis.url(), &[]).await;
     server.wait_until_ready().await;
     call(&server, claim("k", "a")).await.claimed();
 }

@@ -6,7 +6,7 @@ use super::ledger::{IMPORTED, wait_for_row};
 use super::outcome::Request;
 use super::postgres::connect;
 use super::service::{Admin, Coordination, Service, patient};
-use super::{Backend, Outcome, Stores};
+use super::{Backend, Outcome, Stores, saw};
 use claimlock::config::Settings;
 use claimlock_client::internal::proto::resolve_claim_request::Resolution;
 use claimlock_client::internal::proto::*;
@@ -65,7 +65,7 @@ impl Fixture {
 
     pub async fn get_claim(&self, key: &str) -> Option<ClaimInfo> {
         let response = self.admin().get_claim(get_claim(key)).await;
-        response.unwrap().into_inner().claim
+        saw(key, response.unwrap().into_inner().claim)
     }
 
     pub async fn resolve(
@@ -91,7 +91,7 @@ impl Fixture {
 
     pub async fn get_lock(&self, resource: &str) -> Option<LockInfo> {
         let response = self.admin().get_lock(get_lock(resource)).await;
-        response.unwrap().into_inner().lock
+        saw(resource, response.unwrap().into_inner().lock)
     }
 
     /// The sorted names of a lock's holders.

@@ -32,6 +32,24 @@ impl Write for Buffer {
 static SECOND_SUBSCRIBER: LazyLock<Dispatch> =
     LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
 
+/// Sends the log of in-process servers to the test's output, which is shown if the test fails.
+pub fn show_on_failure() {
+    let subscriber = tracing_subscriber::fmt()
+        .with_env_filter("claimlock=info,claimlock::spans=off")
+        .with_ansi(false)
+        .with_test_writer();
+    // Fails if an earlier server has set it.
+    let _ = tracing::subscriber::set_global_default(subscriber.finish());
+}
+
+impl Drop for Logs {
+    fn drop(&mut self) {
+        if let (true, Ok(bytes)) = (std::thread::panicking(), self.buffer.0.lock()) {
+            eprintln!("--- the captured log:\n{}", String::from_utf8_lossy(&bytes));
+        }
+    }
+}
+
 impl Logs {
     pub fn capture() -> Self {
         LazyLock::force(&SECOND_SUBSCRIBER);

@@ -1,7 +1,7 @@
 //! Scrapes the server's Prometheus metrics.
 
-use super::eventually;
 use super::service::{Service, http_get};
+use super::{eventually, saw};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -21,7 +21,9 @@ impl Scrape {
     pub async fn wait_for(service: &Service, series: &str, value: u32) {
         let line = format!("\n{series} {value}\n");
         eventually(&line, async || {
-            Self::of(service).await.text.contains(&line).then_some(())
+            let scrape = Self::of(service).await;
+            saw(series, scrape.series.get(series));
+            scrape.text.contains(&line).then_some(())
         })
         .await;
     }
@@ -45,7 +47,7 @@ impl Scrape {
 
     /// Panics if the series is missing.
     pub fn value(&self, series: &str) -> f64 {
-        let value = self.series.get(series);
+        let value = saw(series, self.series.get(series));
         *value.unwrap_or_else(|| panic!("no {series} in:\n{}", self.text))
     }
 

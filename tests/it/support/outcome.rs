@@ -190,7 +190,8 @@ macro_rules! requests {
 
         impl Request for $request {
             async fn send(self, mut client: Coordination) -> Result<Outcome, Status> {
-                Ok(client.$method(self).await?.into_inner().into())
+                let response = client.$method(self).await;
+                super::saw(stringify!($method), response.map(|response| response.into_inner().into()))
             }
         }
     )*};

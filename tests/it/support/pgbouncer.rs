@@ -2,6 +2,7 @@
 
 use super::postgres::{Postgres, chown_to_postgres, connect, unprivileged};
 use super::{eventually, free_port};
+use claimlock_conformance::child::print_on_failure;
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -125,6 +126,7 @@ impl Pgbouncer {
 
 impl Drop for Pgbouncer {
     fn drop(&mut self) {
+        print_on_failure("PgBouncer", &self.directory.join("log"));
         self.kill();
         drop(self.watchdog.stdin.take());
         let _ = self.watchdog.wait();

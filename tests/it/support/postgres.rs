@@ -10,6 +10,7 @@ use super::faketime::{frozen, install_library, offset, write_clock};
 use super::{eventually, free_port};
 use claimlock::domain::duration::{Millis, Retention};
 use claimlock::ledger::{LedgerSettings, Schema};
+use claimlock_conformance::child::print_on_failure;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use process::{is_running, pid, watchdog};
@@ -74,10 +75,6 @@ impl Postgres {
                 .args(["--dbname", &self.url("postgres"), "--pgdata"])
                 .arg(standby.data())
                 .args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]));
-            // Another test could take a TCP port while the standby is stopped.
-            let path = standby.data().join("postgresql.auto.conf");
-            let settings = fs::read_to_string(&path).unwrap() + "listen_addresses = ''\n";
-            fs::write(path, settings).unwrap();
         })
         .await
     }
@@ -125,26 +122,14 @@ impl Postgres {
         let mut server = Self {
             options,
             directory,
-            port: 0,
+            port: free_port(),
             child: None,
             watchdog: Some(watchdog),
             pool_lock: None,
         };
         create(&server);
-        // Another process can take the port before the server binds it.
-        for _ in 0..10 {
-            server.port = free_port();
-            server.spawn();
-            if server.wait_for_startup().await {
-                return server;
-            }
-            let log = server.log();
-            assert!(
-                log.contains("in use"),
-                "the server exited at startup:\n{log}"
-            );
-        }
-        panic!("no free port after ten attempts");
+        server.start_again().await;
+        server
     }
 
     fn spawn(&mut self) {
@@ -172,22 +157,18 @@ impl Postgres {
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// Returns false if the server exited.
-    async fn wait_for_startup(&mut self) -> bool {
+    async fn wait_for_startup(&mut self) {
         let url = self.url("postgres");
         eventually("the server to respond", async || {
             let child = self.child.as_mut().unwrap();
-            let status = child.try_wait().unwrap();
-            if status.is_some() {
-                return Some(false);
-            }
+            assert_eq!(child.try_wait().unwrap(), None, "the server exited");
             let (client, connection) = tokio_postgres::connect(&url, NoTls).await.ok()?;
             let driver = tokio::spawn(connection);
             let result = client.simple_query("SELECT 1").await;
             driver.abort();
-            result.ok().map(|_| true)
+            result.ok()
         })
-        .await
+        .await;
     }
 
     fn data(&self) -> PathBuf {
@@ -296,11 +277,7 @@ impl Postgres {
     pub async fn start_again(&mut self) {
         assert!(self.child.is_none(), "already running");
         self.spawn();
-        assert!(
-            self.wait_for_startup().await,
-            "the server exited at restart:\n{}",
-            self.log()
-        );
+        self.wait_for_startup().await;
     }
 
     pub async fn restart(&mut self) {
@@ -364,6 +341,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
+        print_on_failure("PostgreSQL", &self.directory.join("log"));
         self.resume_processes();
         let Some(mut watchdog) = self.watchdog.take() else {
             return;

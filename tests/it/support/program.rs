@@ -1,12 +1,13 @@
 //! The server as a child process.
 
 use super::service::{Coordination, channel, coordination, http_status};
-use super::{BOUND, eventually};
+use super::{BOUND, eventually, free_address};
+use claimlock_conformance::child::{print_on_failure, tail};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use tempfile::TempDir;
@@ -23,6 +24,12 @@ pub struct Program {
     home: TempDir,
     /// Kept open so that the server does not get a broken pipe.
     _stdout: BufReader<ChildStdout>,
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        print_on_failure(&self.grpc.to_string(), &self.home.path().join("log"));
+    }
 }
 
 pub const FILE: &str = env!("CARGO_BIN_EXE_claimlock");
@@ -48,52 +55,35 @@ pub fn path() -> String {
     std::env::var("PATH").unwrap()
 }
 
-/// A random loopback address, so that it also differs from those of other test processes.
-fn unique_loopback() -> Ipv4Addr {
-    let octet = || rand::random_range(1..255);
-    Ipv4Addr::new(127, octet(), octet(), octet())
-}
-
 impl Program {
     /// Returns when the server listens on free ports; it may not be ready yet.
     pub async fn serve(redis_url: &str, flags: &[&str]) -> Self {
-        Self::serve_on("127.0.0.1:0", redis_url, flags).await
-    }
-
-    pub async fn serve_on(grpc_addr: &str, redis_url: &str, flags: &[&str]) -> Self {
-        let addresses = ["--grpc-addr", grpc_addr, "--http-addr", "127.0.0.1:0"];
         let url = ["--redis-url", redis_url];
         // The default is too short for a loaded machine.
         let has_timeout = flags.iter().any(|flag| flag.starts_with("--store-timeout"));
         let timeout = (!has_timeout).then_some("--store-timeout=10s");
-        let flags = [&url[..], &addresses, timeout.as_slice(), flags].concat();
+        let flags = [&url[..], timeout.as_slice(), flags].concat();
         Self::start(FILE, &[], &flags).await
     }
 
-    /// Listens on a unique address, so that a client of a stopped server cannot reach another test's server on the same port.
     pub async fn serve_with(variables: &[(&str, String)], redis_url: &str, flags: &[&str]) -> Self {
         let variables = variables
             .iter()
             .map(|(name, value)| (*name, Path::new(value)));
         let variables: Vec<_> = variables.collect();
-        let grpc_addr = format!("{}:0", unique_loopback());
-        let addresses = ["--grpc-addr", &grpc_addr, "--http-addr", "127.0.0.1:0"];
         let url = ["--redis-url", redis_url];
-        Self::start(FILE, &variables, &[&url[..], &addresses, flags].concat()).await
+        Self::start(FILE, &variables, &[&url[..], flags].concat()).await
     }
 
     /// Uses the embedded store.
     pub async fn serve_embedded(data_dir: &Path) -> Self {
         let data_dir = data_dir.to_str().unwrap();
-        let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
-        let flags = [&addresses[..], &["--data-dir", data_dir]].concat();
-        Self::start(FILE, &[], &flags).await
+        Self::start(FILE, &[], &["--data-dir", data_dir]).await
     }
 
     /// Uses `ca_file` as the system trust store.
     pub async fn serve_trusting(ca_file: &Path, redis_url: &str) -> Self {
-        let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
-        let flags = [&addresses[..], &["--redis-url", redis_url]].concat();
+        let flags = ["--redis-url", redis_url];
         Self::start(FILE, &[("SSL_CERT_FILE", ca_file)], &flags).await
     }
 
@@ -106,20 +96,15 @@ impl Program {
 
     /// Starts any build of the server on free ports, and waits until it is ready.
     pub async fn serve_binary(binary: &str, flags: &[&str]) -> Self {
-        let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
-        let program = Self::start(binary, &[], &[&addresses, flags].concat()).await;
+        let program = Self::start(binary, &[], flags).await;
         program.wait_until_ready().await;
         program
     }
 
     /// Like [`Self::ready`], but [`Self::log`] stays empty.
     pub async fn logging_to(stderr: impl Into<Stdio>, redis_url: &str, flag: &str) -> Self {
-        let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
-        let flags = [
-            addresses,
-            ["--redis-url", redis_url, "--store-timeout=10s", flag],
-        ];
-        let program = Self::spawn(FILE, &[], &flags.concat(), Some(stderr.into())).await;
+        let flags = ["--redis-url", redis_url, "--store-timeout=10s", flag];
+        let program = Self::spawn(FILE, &[], &flags, Some(stderr.into())).await;
         program.wait_until_ready().await;
         program
     }
@@ -136,10 +121,12 @@ impl Program {
     ) -> Self {
         let home = TempDir::new().unwrap();
         let log = fs::File::create(home.path().join("log")).unwrap();
+        let (grpc, http) = (free_address(), free_address());
         let mut child = isolated(binary, &home)
             .env("PATH", path())
             .envs(environment.iter().copied())
             .arg("serve")
+            .args([format!("--grpc-addr={grpc}"), format!("--http-addr={http}")])
             .args(flags)
             .stdout(Stdio::piped())
             .stderr(stderr.unwrap_or(log.into()))
@@ -152,13 +139,11 @@ impl Program {
             .await
             .unwrap()
             .unwrap();
-        let addresses = line
-            .strip_prefix("claimlock serves gRPC on ")
-            .and_then(|line| line.trim_end().split_once(" and HTTP on "));
-        let (grpc, http) = addresses.unwrap_or_else(|| panic!("the first line was {line:?}"));
+        let expected = format!("claimlock serves gRPC on {grpc} and HTTP on {http}\n");
+        assert_eq!(line, expected, "{}", tail(&home.path().join("log")));
         Self {
-            grpc: grpc.parse().unwrap(),
-            http: http.parse().unwrap(),
+            grpc,
+            http,
             child,
             home,
             _stdout: stdout,

@@ -15,6 +15,7 @@ use std::process::{Child, Command};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use claimlock_conformance::child::print_on_failure;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redis::aio::MultiplexedConnection;
@@ -26,7 +27,7 @@ use futures_util::future::join_all;
 use process::spawn;
 
 use super::faketime::{clean_up_after, frozen, offset, write_clock};
-use super::{eventually, free_port};
+use super::{eventually, free_port, saw};
 
 /// User names.
 pub const SERVICE: &str = "claimlock";
@@ -111,35 +112,24 @@ impl RedisServer {
 
     /// Starts one process and waits until it responds.
     pub async fn with(options: RedisOptions) -> Self {
-        // Another process can take the port before the server binds it.
-        for _ in 0..10 {
-            let directory = tempfile::Builder::new().prefix("redis-").tempdir().unwrap();
-            let listens = options.tcp || options.tls;
-            let port = if listens { free_port() } else { 0 };
-            let has_bus = matches!(options.mode, ServerMode::Cluster);
-            // See `skip_startup_delay`.
-            write_clock(directory.path(), &offset(if has_bus { -2.0 } else { 0.0 }));
-            let bus_port = if has_bus { free_port() } else { 0 };
-            let child = spawn(&options, port, bus_port, directory.path());
-            let mut server = Self {
-                options: options.clone(),
-                port,
-                bus_port,
-                directory,
-                child,
-                peers: Vec::new(),
-                is_cache: false,
-            };
-            if server.wait_for_startup().await {
-                return server;
-            }
-            let log = server.log();
-            assert!(
-                log.contains("in use"),
-                "the server exited at startup:\n{log}"
-            );
-        }
-        panic!("no free port after ten attempts");
+        let directory = tempfile::Builder::new().prefix("redis-").tempdir().unwrap();
+        let listens = options.tcp || options.tls;
+        let port = if listens { free_port() } else { 0 };
+        let has_bus = matches!(options.mode, ServerMode::Cluster);
+        // See `skip_startup_delay`.
+        write_clock(directory.path(), &offset(if has_bus { -2.0 } else { 0.0 }));
+        let bus_port = if has_bus { free_port() } else { 0 };
+        let mut server = Self {
+            child: spawn(&options, port, bus_port, directory.path()),
+            options,
+            port,
+            bus_port,
+            directory,
+            peers: Vec::new(),
+            is_cache: false,
+        };
+        server.wait_for_startup().await;
+        server
     }
 
     /// The URL for the server's user.
@@ -213,11 +203,6 @@ impl RedisServer {
         Pid::from_raw(self.child.id().try_into().unwrap())
     }
 
-    /// The log, across restarts.
-    pub fn log(&self) -> String {
-        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
-    }
-
     /// Connects as the admin user.
     pub async fn connect(&self) -> MultiplexedConnection {
         connect(&self.admin_url()).await.unwrap()
@@ -227,10 +212,11 @@ impl RedisServer {
     pub async fn try_query<T: FromRedisValue>(&self, command: &str) -> RedisResult<T> {
         let words: Vec<_> = command.split(' ').collect();
         let mut connection = self.connect().await;
-        redis::cmd(words[0])
+        let reply: RedisResult<redis::Value> = redis::cmd(words[0])
             .arg(&words[1..])
             .query_async(&mut connection)
-            .await
+            .await;
+        Ok(T::from_redis_value(saw(command, reply)?)?)
     }
 
     pub async fn query<T: FromRedisValue>(&self, command: &str) -> T {
@@ -283,11 +269,7 @@ impl RedisServer {
             self.bus_port,
             self.directory.path(),
         );
-        assert!(
-            self.wait_for_startup().await,
-            "the server exited at restart:\n{}",
-            self.log()
-        );
+        self.wait_for_startup().await;
         for peer in &mut self.peers {
             Box::pin(peer.restart()).await;
         }
@@ -347,18 +329,14 @@ impl RedisServer {
         }
     }
 
-    /// Returns false if the server exited.
-    async fn wait_for_startup(&mut self) -> bool {
+    async fn wait_for_startup(&mut self) {
         let url = self.admin_url();
         eventually("the server to respond", async || {
-            if self.child.try_wait().unwrap().is_some() {
-                return Some(false);
-            }
-            let mut connection = connect(&url).await.ok()?;
-            redis::cmd("PING").exec_async(&mut connection).await.ok()?;
-            Some(true)
+            assert_eq!(self.child.try_wait().unwrap(), None, "the server exited");
+            let mut connection = saw("connect", connect(&url).await).ok()?;
+            saw("PING", redis::cmd("PING").exec_async(&mut connection).await).ok()
         })
-        .await
+        .await;
     }
 }
 
@@ -368,6 +346,7 @@ impl Drop for RedisServer {
         let _ = self.child.kill();
         let _ = self.child.wait();
         clean_up_after(self.child.id());
+        print_on_failure(&self.address(), &self.directory.path().join("log"));
     }
 }
 

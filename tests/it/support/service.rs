@@ -1,8 +1,8 @@
 //! A server instance in the test's process, reached over TCP.
 
 use super::calls::{get_claim, get_lock};
-use super::eventually;
 use super::redis::RedisServer;
+use super::{eventually, free_address, logs, saw};
 use claimlock::app::{self, Listeners};
 use claimlock::config::{RedisUrl, Settings};
 use claimlock_client::internal::proto::admin_service_client::AdminServiceClient;
@@ -27,6 +27,8 @@ pub type Admin = AdminServiceClient<Channel>;
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings with a store timeout that never expires in a passing test.
+///
+/// Not for a test that waits for an outage to be noticed, which can take a whole store timeout: longer than `eventually` waits.
 pub fn patient() -> Settings {
     Settings {
         store_timeout: super::BOUND,
@@ -64,14 +66,14 @@ impl Service {
 
     /// Does not wait for readiness, so Redis may be unreachable.
     pub async fn at(redis_url: &str, settings: Settings) -> Self {
-        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-        Self::listening(any_port, redis_url, settings).await
+        Self::listening(free_address(), redis_url, settings).await
     }
 
     async fn listening(grpc: SocketAddr, redis_url: &str, settings: Settings) -> Self {
+        logs::show_on_failure();
         let settings = Settings {
             grpc_addr: grpc,
-            http_addr: SocketAddr::from(([127, 0, 0, 1], 0)),
+            http_addr: free_address(),
             redis_url: Some(RedisUrl::parse(redis_url).unwrap()),
             ..settings
         };
@@ -162,7 +164,7 @@ pub async fn health(channel: &Channel, service: &str) -> ServingStatus {
         service: service.to_owned(),
     };
     let response = HealthClient::new(channel.clone()).check(request).await;
-    response.unwrap().into_inner().status()
+    saw("health", response.unwrap().into_inner().status())
 }
 
 /// Asserts that no claim or lock has this name. Retries errors, because the store timeout may be short.
@@ -207,12 +209,12 @@ pub async fn http_status(address: SocketAddr, path: &str) -> Option<u16> {
 /// The response to a GET request, including its headers.
 pub async fn http_get(address: SocketAddr, path: &str) -> Option<String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let mut stream = TcpStream::connect(address).await.ok()?;
+    let mut stream = saw("connect", TcpStream::connect(address).await).ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await.ok()?;
-    Some(response)
+    Some(saw(path, response))
 }
 
 /// Lets an in-process server handle what its callers have already done. They share one thread, so a few round trips suffice.

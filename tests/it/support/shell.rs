@@ -187,7 +187,7 @@ impl Shell {
 
     /// A missing file reads as empty.
     pub fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap_or_default()
+        super::saw(name, fs::read_to_string(self.path(name))).unwrap_or_default()
     }
 
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
@@ -209,7 +209,7 @@ impl Shell {
 
 pub async fn run(mut command: Command) -> RunOutput {
     let output = tokio::time::timeout(BOUND, command.output()).await;
-    output.expect("timed out").unwrap().into()
+    super::saw("a command", output.expect("timed out").unwrap().into())
 }
 
 pub async fn run_with_stdin(mut command: Command, input: &str) -> RunOutput {

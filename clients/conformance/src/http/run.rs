@@ -44,6 +44,7 @@ pub(super) async fn run(case: &Case, id: u64, fixture: &Fixture) -> Result<()> {
             for outcome in run.outcomes().await {
                 error = error.with(outcome);
             }
+            error = error.with("the server logged:").with(fixture.server.log());
             let log = fixture.log_since(logged);
             return Err(if log.is_empty() {
                 error

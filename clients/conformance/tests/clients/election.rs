@@ -66,7 +66,10 @@ pub async fn survives_faults(programs: Vec<Program>) {
     while seen.len() < TERMS {
         let since = Instant::now();
         let (term, index) = loop {
-            assert!(since.elapsed() < TIMEOUT, "no leader");
+            assert!(
+                since.elapsed() < TIMEOUT,
+                "no leader after the terms {seen:?}"
+            );
             match new_term(&drivers, &seen) {
                 Some(found) => break found,
                 None => sleep(Duration::from_millis(2)).await,

@@ -3,6 +3,7 @@
 use claimlock_conformance::child::{self, Process};
 use claimlock_conformance::options::sibling_binary;
 use claimlock_conformance::server::Server;
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,9 +13,15 @@ use tokio::io::{
 };
 use tokio::net::{TcpListener, TcpStream};
 
+thread_local! {
+    /// The last message that this test has read.
+    static LAST_MESSAGE: Cell<String> = Cell::default();
+}
+
 pub async fn in_time<T>(future: impl Future<Output = T>) -> T {
     let limited = tokio::time::timeout(Duration::from_secs(60), future);
-    limited.await.expect("timed out")
+    let result = limited.await;
+    result.unwrap_or_else(|_| panic!("timed out; last saw: {}", LAST_MESSAGE.take()))
 }
 
 pub async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
@@ -98,6 +105,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         in_time(body.read_to_string(&mut message.body))
             .await
             .unwrap();
+        LAST_MESSAGE.set(format!("{message:?}"));
         message
     }
 
