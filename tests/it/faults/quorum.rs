@@ -22,8 +22,20 @@ fn settings(stores: &Stores, max_lease: Duration) -> Settings {
 }
 
 async fn start() -> Fixture {
+    start_with_timeout(patient().store_timeout).await
+}
+
+/// For a test that has to wait until the store timeout expires.
+async fn start_impatient() -> Fixture {
+    start_with_timeout(secs(5)).await
+}
+
+async fn start_with_timeout(store_timeout: Duration) -> Fixture {
     let stores = Stores::start(Backend::Quorum).await;
-    let settings = settings(&stores, MAX_LEASE);
+    let settings = Settings {
+        store_timeout,
+        ..settings(&stores, MAX_LEASE)
+    };
     Fixture::on(stores, settings).await
 }
 

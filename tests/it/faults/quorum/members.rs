@@ -1,6 +1,6 @@
 //! Quarantine, unsuitable members, health and `doctor`.
 
-use super::{MAX_LEASE, kill, settings, start};
+use super::{MAX_LEASE, kill, settings, start, start_impatient};
 use crate::support::builders::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
@@ -92,8 +92,11 @@ async fn no_majority_serves_only_claims() {
 
 #[tokio::test]
 async fn no_main_redis_serves_only_locks() {
-    let mut f = start().await;
+    let mut f = start_impatient().await;
     f.redis.kill();
+    // If a request finds the dead connection first, the health check waits a store timeout for a new one.
+    let refused = f.error(claim("k", "a")).await;
+    assert_eq!(refused.reason, "STORE_UNAVAILABLE");
     let text = "ready for locks, not for claims: redis is unavailable\n";
     wait_for_readiness(&f.service, text).await;
     f.call(acquire("r", "a")).await.acquired();

@@ -1,6 +1,6 @@
 //! Lock calls while members are missing or disagree, and the limits of a quorum.
 
-use super::{MAX_LEASE, kill, start};
+use super::{MAX_LEASE, kill, start, start_impatient};
 use crate::support::builders::*;
 use crate::support::cases::cases;
 use crate::support::failures::invalid;
@@ -169,11 +169,12 @@ async fn stale_copy_is_not_reported(stale: usize, killed: Option<usize>) {
 
 #[tokio::test]
 async fn watch_needs_a_majority() {
-    let mut f = start().await;
+    let mut f = start_impatient().await;
     f.call(long("r", "a")).await.acquired();
     missed_by(&f, &f.members[0], f.call(release("r", "a"))).await;
     assert_eq!(f.watch_lock("r", 0, ms(0)).await.unwrap(), 0);
     kill(&mut f, 1).await;
+    // The server rereads the members until the store timeout expires.
     let split = f.watch_lock("r", 0, ms(0)).await.unwrap_err();
     assert_eq!(split.code(), tonic::Code::Unavailable);
     let fence = f.call(long("r", "b")).await.acquired().fencing_token;
