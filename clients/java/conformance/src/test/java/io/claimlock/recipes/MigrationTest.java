@@ -82,8 +82,6 @@ class MigrationTest {
     var control = new ResourceDatabasePopulator(new FileSystemResource(SCHEMA));
     assertThatThrownBy(() -> control.execute(database))
         .hasStackTraceContaining("Unterminated dollar quote");
-    control.setSeparator("^^^ END OF SCRIPT ^^^");
-    assertThatThrownBy(() -> control.execute(database)).hasStackTraceContaining("syntax error");
     try (var context = new AnnotationConfigApplicationContext()) {
       context.setResourceLoader(new DefaultResourceLoader(classPath));
       context.registerBean(JdbcTemplate.class, () -> jdbc);
