@@ -23,12 +23,15 @@ export type PooledClient = PgDatabase & {
   release(destroy?: boolean): void;
 };
 
+export type ConnectCallback = (error: unknown, client: PooledClient | undefined, release: () => void) => void;
+export type Connect = (callback: ConnectCallback) => unknown;
+
 export interface PgPoolHandle {
   readonly totalCount: number;
   readonly idleCount: number;
   readonly waitingCount: number;
   readonly options?: { readonly max?: number; readonly connectionTimeoutMillis?: number };
-  connect(): Promise<PooledClient>;
+  connect: Connect;
   on(event: "acquire" | "release", listener: () => void): void;
 }
 
@@ -49,7 +52,10 @@ export function driverOf(handle: Database): Driver {
   // The drivers of other databases also have `query`.
   if (has(handle, "query") && (has(handle, "escapeLiteral") || has(handle, "totalCount"))) {
     const executor = pgExecutor(handle as PgDatabase);
-    return { kind: "node-postgres", handle, executor, isConnection: !has(handle, "totalCount") };
+    const isConnection = !has(handle, "totalCount");
+    // A pool's replaced `query` must see every statement, because it may choose a tenant's schema.
+    const kind = isConnection || hasStockQuery(handle as PgDatabase) ? "node-postgres" : "executor";
+    return { kind, handle, executor, isConnection };
   }
   if (has(handle, "unsafe") && has(handle, "typed")) {
     const executor = postgresJsExecutor(handle as PostgresJsDatabase);
@@ -64,6 +70,15 @@ export function driverOf(handle: Database): Driver {
     "database",
     "only PostgreSQL is supported: pass node-postgres, postgres.js, Drizzle on one of them, Prisma or an SqlExecutor",
   );
+}
+
+/** Whether a pool's `query` is that of the class that implements the pool, and not of a subclass, wrapper or proxy. */
+function hasStockQuery(pool: PgDatabase): boolean {
+  let base: PgDatabase | undefined;
+  for (let each = Object.getPrototypeOf(pool); each !== null; each = Object.getPrototypeOf(each)) {
+    base = Object.hasOwn(each, "query") ? each : base;
+  }
+  return base?.query === pool.query && Object.hasOwn(base, "totalCount");
 }
 
 export function pgExecutor(database: PgDatabase): SqlExecutor {

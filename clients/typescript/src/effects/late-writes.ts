@@ -1,3 +1,4 @@
+import { AsyncResource } from "node:async_hooks";
 import { setImmediate } from "node:timers/promises";
 import type { BackgroundTasks } from "../lease/pending-grant.js";
 import { backoff, RETRY_TIMEOUT } from "../util/late-retries.js";
@@ -21,6 +22,8 @@ export interface LateWrite {
 
 interface Kept {
   readonly expiry: DeadlineTimer;
+  /** Runs in the async context of the write's call, by which an executor may choose a tenant. */
+  readonly retry: () => Promise<unknown>;
   /** Of the latest try. */
   error: unknown;
 }
@@ -51,9 +54,10 @@ export class LateWrites {
     }
     const expiry = new DeadlineTimer({ keepsAlive: false }, () => this.#giveUp(write));
     expiry.set(now() + RETRY_TIMEOUT);
-    this.#kept.set(write, { expiry, error });
+    const retry = outsideSteps(() => AsyncResource.bind(() => source.use(NO_LIMIT, write.send)));
+    this.#kept.set(write, { expiry, retry, error });
     if (source.isPool && !this.#queues.get(source)?.add(write)) {
-      const retrying = outsideSteps(() => this.#retry(source, new Set([write])));
+      const retrying = this.#retry(source, new Set([write]));
       const lastTries = () => withTimeout(this.#callTimeout, retrying, { keepsAlive: true });
       this.#background.defer(lastTries);
       void retrying.then(() => this.#background.cancelDeferred(lastTries));
@@ -95,7 +99,7 @@ export class LateWrites {
       }
       const isLastTry = this.#closing.aborted;
       try {
-        await source.use(NO_LIMIT, write.send);
+        await kept.retry();
         this.#forget(write);
         failures = 0;
       } catch (error) {

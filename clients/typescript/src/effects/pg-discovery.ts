@@ -4,18 +4,16 @@
  * node-postgres has no hook for this, so two public methods are wrapped. Other callers pass straight through.
  */
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { PgPoolHandle, PooledClient } from "./drivers.js";
+import type { Connect, ConnectCallback, PgPoolHandle, PooledClient } from "./drivers.js";
 import type { PgDatabase } from "./types.js";
 
 /** Each is used at most once, because other code may inherit the async context. */
 interface Hooks {
   /** Receives the client that sends the first statement of a `once`. */
   onBegin?: ((client: PgDatabase) => void) | undefined;
-  /** Replaces the pool's `connect`. */
-  connect?: ((pool: PgPoolHandle) => Promise<PooledClient>) | undefined;
+  /** Replaces the pool's `connect`, and receives the original. */
+  connect?: ((pool: PgPoolHandle, original: Connect) => Promise<PooledClient>) | undefined;
 }
-
-type ConnectCallback = (error: unknown, client: PooledClient | undefined, release: () => void) => void;
 
 const current = new AsyncLocalStorage<Hooks>();
 let installing: Promise<void> | undefined;
@@ -57,7 +55,7 @@ async function install(): Promise<void> {
     });
     Object.assign(Pool.prototype, {
       connect(this: PgPoolHandle, callback?: ConnectCallback): unknown {
-        const request = take("connect")?.(this);
+        const request = take("connect")?.(this, (queued) => Reflect.apply(connect, this, [queued]));
         if (request === undefined || callback === undefined) {
           return request ?? Reflect.apply(connect, this, [callback]);
         }

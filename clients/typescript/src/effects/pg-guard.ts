@@ -23,7 +23,11 @@ const guards = new WeakMap<Query, QueryGuard>();
 export async function inTransaction<T>({ kind, handle }: Driver, step: Step, statements: () => Promise<T>): Promise<T> {
   if (kind === "postgres.js" && !(has(handle, "savepoint") && has(handle, "cancel"))) {
     // Its rollback cannot be observed, so it must refuse later statements itself. `cancel` identifies a version that does.
-    throw invalid("transaction", "once needs a transaction from `begin` of postgres.js 4.4 or newer");
+    throw invalid(
+      "transaction",
+      "once needs a transaction from `begin` of postgres.js 4.4 or newer. Older versions can commit a callback's writes " +
+        "after a rollback, also behind an SqlExecutor, so a retry would repeat them: upgrade `postgres`, or use node-postgres",
+    );
   }
   const steps = new Map(current.getStore());
   let leave: (() => void) | undefined;

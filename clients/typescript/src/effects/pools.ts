@@ -2,7 +2,7 @@
 import { ClaimlockError } from "../errors.js";
 import { now, withTimeout } from "../util/time.js";
 import { isPoolTimeout, PG_POOL_TIMEOUT, POOL_STARVATION } from "./diagnostics.js";
-import { type Driver, has, type PgPoolHandle, type PooledClient, pgExecutor } from "./drivers.js";
+import { type Connect, type Driver, has, type PgPoolHandle, type PooledClient, pgExecutor } from "./drivers.js";
 import { withPgHooks } from "./pg-discovery.js";
 import type { SqlExecutor } from "./types.js";
 
@@ -88,10 +88,13 @@ class PgPool implements ConnectionSource {
     }
   }
 
-  async connect(timeout = this.#pool.options?.connectionTimeoutMillis || DEFAULT_TIMEOUT): Promise<PooledClient> {
+  async connect(
+    timeout = this.#pool.options?.connectionTimeoutMillis || DEFAULT_TIMEOUT,
+    connect: Connect = (callback) => this.#pool.connect(callback),
+  ): Promise<PooledClient> {
     let isWanted = true;
     const request = requeueing(
-      () => this.#pool.connect(),
+      () => connected(connect),
       () => isWanted,
     );
     try {
@@ -136,9 +139,9 @@ class OpaquePool implements ConnectionSource {
   }
 
   async #query<T>(timeout: number | undefined, send: () => Promise<T>): Promise<T> {
-    const connect = (handle: PgPoolHandle) => {
+    const connect = (handle: PgPoolHandle, original: Connect) => {
       this.#behind = pgPoolOf(handle);
-      return this.#behind.connect(timeout);
+      return this.#behind.connect(timeout, original);
     };
     try {
       const value = await requeueing(
@@ -155,6 +158,14 @@ class OpaquePool implements ConnectionSource {
       throw error;
     }
   }
+}
+
+/** Uses both forms of `connect`, because an application's wrapper may support only one. */
+function connected(connect: Connect): Promise<PooledClient> {
+  return new Promise((resolve, reject) => {
+    const returned = connect((error, client) => (client && !error ? resolve(client) : reject(error)));
+    Promise.resolve(returned).then((client) => has(client, "release") && resolve(client as PooledClient), reject);
+  });
 }
 
 /** Joins a pool's queue again after the pool's own time limit, for as long as `keepsWaiting` allows. */

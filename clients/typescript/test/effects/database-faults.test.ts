@@ -1,6 +1,9 @@
 // What is specific to this client. tests/effects has the restarts and lost replies.
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { readFile } from "node:fs/promises";
 import { type TestContext, test } from "node:test";
+import { promisify } from "node:util";
 import { drizzle } from "drizzle-orm/node-postgres";
 import knex from "knex";
 import { Kysely, PostgresDialect } from "kysely";
@@ -9,7 +12,7 @@ import postgresJs from "postgres";
 import { transaction } from "../../conformance/transaction.js";
 import { type Database, type ExternalCall, NOT_FOUND, type SqlExecutor } from "../../src/effects.js";
 import { CallPending, Claimlock, NoEffect } from "../../src/index.js";
-import { pause, runScript, unique, until } from "../support.js";
+import { PACKAGE, pause, runScript, unique, until } from "../support.js";
 import { world } from "../web/support.js";
 import { recipe } from "./recipes.js";
 import { claimed, executor, never, postgres } from "./support.js";
@@ -229,4 +232,80 @@ test("recording a result outlasts both limits", async (t) => {
     return "paid";
   };
   assert.equal(await attempt(small, unique("key"), { run, recover: never, starvationTimeout: 100 }), "paid");
+});
+
+const tenant = new AsyncLocalStorage<string>();
+const schema = await readFile(`${PACKAGE}/../../src/ledger/effects.sql`, "utf8");
+for (const name of ["a", "b"]) {
+  await pool.query(`CREATE SCHEMA ${name}; SET LOCAL search_path = ${name}; ${schema}`);
+}
+const tenantsWithResult = async (key: string) => {
+  const select = (name: string) => `SELECT '${name}' FROM ${name}.claimlock_effects WHERE key = $1 AND result <> ''`;
+  const text = ["public", "a", "b"].map(select).join(" UNION ");
+  return (await pool.query({ text, values: [key], rowMode: "array" })).rows.flat();
+};
+
+async function queryAsTenant(source: pg.Pool, config: pg.QueryConfig): Promise<pg.QueryResult> {
+  const client = await source.connect();
+  try {
+    await client.query(`SET search_path = ${tenant.getStore()}`);
+    return await client.query(config);
+  } finally {
+    client.release();
+  }
+}
+
+/** Gives `connect` only the form with a callback, which is the one that `query` uses. */
+function connectAsTenant(source: pg.Pool): pg.Pool {
+  const connect = source.connect.bind(source);
+  const wrapper: typeof connect = (callback?: Parameters<typeof connect>[0]): never =>
+    connect((error, client, done) =>
+      client?.query("SET search_path = a", () => callback?.(error, client, done)),
+    ) as never;
+  return Object.assign(source, { connect: wrapper });
+}
+
+const withTenantQuery = (source: pg.Pool) => ({ query: (config: pg.QueryConfig) => queryAsTenant(source, config) });
+const customised: Record<string, (source: pg.Pool) => Database> = {
+  "its own query": (source) => Object.assign(source, withTenantQuery(source)),
+  "a subclass's query": (source) =>
+    Object.setPrototypeOf(source, Object.setPrototypeOf(withTenantQuery(source), pg.Pool.prototype)),
+  "a proxy's query": (source) =>
+    new Proxy(source, { get: (_, name) => Reflect.get(name === "query" ? withTenantQuery(source) : source, name) }),
+  "its own connect": connectAsTenant,
+  "its own async connect": (source) => {
+    const connect = promisify(connectAsTenant(source).connect);
+    return Object.assign(source, { connect: () => connect() });
+  },
+  "its own connect, behind an executor": (source) => executor(connectAsTenant(source)),
+};
+for (const [name, customise] of Object.entries(customised)) {
+  test(`a pool with ${name} chooses the schema, and can starve`, async (t) => {
+    const [small, key] = [smallPool(t), unique("key")];
+    const held = await small.connect();
+    const database = customise(small);
+    const call = (starvationTimeout: number) =>
+      tenant.run("a", () => attempt(database, key, { ...pays, starvationTimeout }));
+    await assert.rejects(call(100), STARVATION).finally(held.release);
+    assert.equal(await call(5000), "paid");
+    assert.deepEqual(await tenantsWithResult(key), ["a"]);
+  });
+}
+
+test("each late write keeps the async context of its call", async () => {
+  const { state, database } = flaky();
+  const seen = new Set<string>();
+  const observed: SqlExecutor = {
+    queryText(statement, parameters) {
+      seen.add(`${JSON.parse(parameters[0] ?? "").key} as ${tenant.getStore()}`);
+      return database.queryText(statement, parameters);
+    },
+  };
+  const keys = [unique("a"), unique("b")];
+  await Promise.all(keys.map((key) => assert.rejects(tenant.run(key, () => attempt(observed, key)))));
+  state.isDown = false;
+  for (const key of keys) {
+    await until("it is withdrawn", async () => (await count("pending", key)) === 0);
+  }
+  assert.deepEqual(seen, new Set(keys.map((key) => `${key} as ${key}`)));
 });
