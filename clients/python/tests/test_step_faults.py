@@ -6,7 +6,7 @@ import asyncio
 import re
 import signal
 import time
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -367,3 +367,78 @@ async def test_schema_1(shop, postgres, db, after, kind, function, caplog):
             await shop.charge(pool)
     assert shop.run.call_count == (function == "confirm")
     assert ("claimlock schema" in caplog.text) == (function == "intend")
+
+
+@pytest.mark.parametrize("kind", POOLS)
+async def test_result_on_a_starved_pool(shop, postgres, kind, monkeypatch):
+    """The handler's own connection may be the one that it waits for, so the result moves to the background."""
+    for limit in ("call_step.DEADLOCK_TIMEOUT", "call_step._RECORD_FOR", "late_writes.DEADLOCK_TIMEOUT"):
+        monkeypatch.setattr(f"claimlock._core.{limit}", 0.1)
+    async with opened(kind, postgres) as (pool, hold, _):
+        async with AsyncExitStack() as held:
+            take = held.enter_async_context if "async" in kind else held.enter_context
+
+            async def run_async(reference):
+                await take(hold())
+                return "paid"
+
+            shop.run.side_effect = run_async if "async" in kind else lambda _: take(hold()) and "paid"
+            with pytest.raises(CallPending, match="pool starvation"):
+                await shop.charge(pool)
+            # Several background tries starve too.
+            await asyncio.sleep(0.5)
+            assert shop.rows() == 1
+        await shop.settled()
+        assert (await shop.charge(pool), shop.run.call_count) == ("paid", 1)
+
+
+SET_TENANT = "SET LOCAL search_path = tenant"
+
+
+class TenantPool(ConnectionPool):
+    @contextmanager
+    def connection(self, timeout=None):
+        with super().connection(timeout) as connection, connection.transaction():
+            connection.execute(SET_TENANT)
+            yield connection
+
+
+class AsyncTenantPool(AsyncConnectionPool):
+    @asynccontextmanager
+    async def connection(self, *args):
+        async with super().connection(*args) as connection:
+            await connection.execute(SET_TENANT)
+            yield connection
+
+
+@pytest.mark.parametrize("kind", [kind for kind in POOLS if "asyncpg" not in kind])
+async def test_pool_that_prepares_a_transaction(shop, postgres, db, kind):
+    schema = (Path(__file__).parents[3] / "src/ledger/effects.sql").read_text()
+    db.execute(f"CREATE SCHEMA IF NOT EXISTS tenant; {SET_TENANT}; {schema}")
+    async with opened(kind, postgres) as (pool, *_):
+        if "psycopg" in kind:
+            pool.__class__ = AsyncTenantPool if "async" in kind else TenantPool
+        else:
+            sqlalchemy.event.listen(pool.pool, "checkout", lambda raw, *_: raw.cursor().execute(SET_TENANT))
+        assert [await shop.charge(pool), await shop.charge(pool)] == ["paid", "paid"]
+    assert (shop.rows("claimlock_effects"), shop.rows("tenant.claimlock_effects"), shop.run.call_count) == (0, 1, 1)
+
+
+@pytest.mark.parametrize("kind", ["async engine"])
+async def test_first_call_during_a_checkout_listener(shop, postgres, kind):
+    """SQLAlchemy fails a checkout if its listeners change while one of them runs."""
+    engine, is_listening = create_async_engine(postgres.replace("postgresql", "postgresql+asyncpg")), asyncio.Event()
+
+    def wait_for_call(raw, *_):
+        is_listening.set()
+        raw.run_async(lambda _: charging)
+
+    async def charge():
+        await is_listening.wait()
+        return await shop.charge(engine)
+
+    charging = asyncio.create_task(charge())
+    sqlalchemy.event.listen(engine.pool, "checkout", lambda *args: is_listening.is_set() or wait_for_call(*args))
+    async with engine.connect():
+        assert charging.result() == "paid"
+    await engine.dispose()

@@ -6,13 +6,15 @@ import asyncio
 import copy
 import json
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from ..errors import ClaimlockError, InFlight, LeaseLost, Loss, LossReason, Mismatch, UsageError
 from . import deferred, drivers
-from .coroutines import linger, spawn
+from .coroutines import block, linger, spawn
 from .step_log import RETRY_AFTER
 
 T = TypeVar("T")
@@ -48,7 +50,20 @@ class Database:
             return
         pool, connected = self.driver.pool(self.source), copy.copy(self)
         async with pool.connection(starvation_timeout, is_async=self.driver.is_async) as connected.source:
-            yield connected
+            if not pool.is_in_transaction(connected.source):
+                yield connected
+                return
+        # What the application has set up ends with the first commit, so each statement takes its own connection.
+        connected.source = partial(pool.connection, starvation_timeout, is_async=self.driver.is_async)
+        connected.driver = replace(self.driver, query=self._query_on_own_connection)
+        yield connected
+
+    def _query_on_own_connection(self, take: Callable[[], Any], statement: str, parameters: Sequence[str]) -> Any:
+        async def send() -> Any:
+            async with take() as connection:
+                return await self.invoke(self.driver.query, connection, statement, parameters)
+
+        return send() if self.driver.is_async else block(send())
 
     async def query(self, statement: str, *parameters: str, is_step: bool = True) -> Any:
         try:

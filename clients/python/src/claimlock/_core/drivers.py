@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import Any
@@ -116,14 +117,18 @@ async def _psycopg_async(db: Any, statement: str, parameters: Sequence[str]) -> 
     return await cursor.fetchone() if parameters else None
 
 
+def _committing(connection: Any) -> Any:
+    """A pool's connection commits or rolls back, and stays open. The pool ends a transaction that it has begun."""
+    return nullcontext() if connection.info.transaction_status else connection
+
+
 def _psycopg_pooled(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
-    # This commits or rolls back, and leaves a pool's connection open.
-    with connection:
+    with _committing(connection):
         return _psycopg(connection, statement, parameters)
 
 
 async def _psycopg_pooled_async(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
-    async with connection:
+    async with _committing(connection):
         return await _psycopg_async(connection, statement, parameters)
 
 

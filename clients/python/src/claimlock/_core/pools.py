@@ -46,6 +46,10 @@ class Pool:
         """Whether the pool is waiting for the database, and not for the holders of its connections."""
         raise NotImplementedError
 
+    def is_in_transaction(self, connection: Any) -> bool:
+        """Whether the application's hook has begun a transaction on it, as for a tenant's ``SET LOCAL``."""
+        return False
+
     @asynccontextmanager
     async def connection(self, timeout: float | None, *, is_async: bool) -> AsyncIterator[Any]:
         """Raises the pool's own timeout error, with a different message, after ``timeout`` seconds of starvation."""
@@ -163,6 +167,9 @@ class PsycopgPool(Pool):
     def is_connecting(self) -> bool:
         return self._seen["is_failing"] > 0 or self._seen["spare"] > 0
 
+    def is_in_transaction(self, connection: Any) -> bool:
+        return bool(connection.info.transaction_status)
+
 
 class SqlalchemyPool(Pool):
     def __init__(self, source: Any) -> None:
@@ -176,8 +183,9 @@ class SqlalchemyPool(Pool):
         new: Counter[str] = Counter()
         seen = self._seen = _counters.setdefault(pool, new)
         if seen is new:
-            for name in ("checkout", "checkin"):
-                event.listen(pool, name, lambda *_: seen.update(moves=1))
+            # A full pool moves only after a checkin. Adding a listener fails the event's running listeners, and those
+            # of "checkout" often wait for a statement.
+            event.listen(pool, "checkin", lambda *_: seen.update(moves=1))
         self._moves = seen["moves"]
 
     def open(self) -> Any:
@@ -189,6 +197,12 @@ class SqlalchemyPool(Pool):
 
     def is_connecting(self) -> bool:
         return bool(self._source.pool.checkedout() < self._source.pool.size())
+
+    def is_in_transaction(self, connection: Any) -> bool:
+        driver = getattr(connection, "sync_connection", connection).connection.driver_connection
+        if hasattr(driver, "is_in_transaction"):
+            return bool(driver.is_in_transaction())
+        return bool(getattr(getattr(driver, "info", None), "transaction_status", False))
 
 
 class AsyncpgPool(Pool):
