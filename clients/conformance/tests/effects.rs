@@ -1,5 +1,14 @@
-//! The Rust client's `once`, `call_once` and `fence` on tokio-postgres. The rules that all clients
+//! The Rust client's `once`, `call_once` and `fence` on its drivers. The rules that all clients
 //! share are tested in the repository's `tests/effects`.
+
+#[path = "effects/drivers.rs"]
+mod drivers;
+#[path = "effects/pools.rs"]
+mod pools;
+#[path = "effects/provider.rs"]
+mod provider;
+#[path = "effects/recipes.rs"]
+mod recipes;
 
 use axum::body::Body;
 use axum::routing::post;
@@ -96,22 +105,6 @@ async fn no_work<D>(_: &D) -> Result<(), EffectError> {
 
 fn require_send<F: Send>(future: F) -> F {
     future
-}
-
-#[tokio::test]
-async fn once_commits_once() {
-    let (f, mut db) = Fixture::start().await;
-    for (case, expected) in [("rollback", (1, 0)), ("commit", (2, 1)), ("replay", (2, 1))] {
-        let claim = f.claim(&Request::new("key")).await;
-        let tx = db.transaction().await.unwrap();
-        let order = claim.once(&tx, "order", insert).await.unwrap();
-        match case {
-            "rollback" => tx.rollback().await.unwrap(),
-            _ => tx.commit().await.unwrap(),
-        }
-        assert_eq!((order, count(&db, "orders").await), expected, "{case}");
-        claim.abandon(Effect::Unknown, case).await.unwrap().unwrap();
-    }
 }
 
 #[tokio::test]

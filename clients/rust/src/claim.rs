@@ -30,7 +30,7 @@ use tokio::time::Instant;
 /// the background instead, so that a known result is not discarded.
 #[derive(Debug)]
 pub struct Claim {
-    client: Client,
+    pub(crate) client: Client,
     message: proto::ClaimRequest,
     pub(crate) granted: proto::Claimed,
     renewer: Option<RenewalHandle>,

@@ -42,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) pipeline: Option<Pipeline>,
     /// Cleanup tasks for dropped futures and guards.
     pub(crate) background: TaskTracker,
+    #[cfg(feature = "effects")]
+    pub(crate) late_writes: crate::effects::late::LateWrites,
 }
 
 impl Shared {
@@ -129,6 +131,8 @@ impl Client {
                 channels,
                 metadata,
                 background: TaskTracker::new(),
+                #[cfg(feature = "effects")]
+                late_writes: Default::default(),
             }),
             call_timeout: settings.call_timeout,
             sheds_load: true,
@@ -183,14 +187,16 @@ impl Client {
         }
     }
 
-    /// Waits up to `timeout` for background releases, abandons and completions. Call this before
-    /// the process exits.
+    /// Waits up to `timeout` for background releases, abandons and completions, and for the late
+    /// writes of `call_once`. Call this before the process exits, and before closing their pools.
     pub async fn finish(&self, timeout: Duration) {
         let background = &self.shared.background;
         background.close();
         // Anything not cleaned up in time expires with its lease.
         let _ = tokio::time::timeout(timeout, background.wait()).await;
         background.reopen();
+        #[cfg(feature = "effects")]
+        self.shared.late_writes.report();
     }
 
     pub(crate) fn endpoint(&self) -> &str {

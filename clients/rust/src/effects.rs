@@ -1,13 +1,21 @@
 //! Effects that happen once, and fenced transactions, in the application's PostgreSQL database.
 //!
 //! The `effects` feature adds `once` and `call_once` to claims, and `fence` to locks. A *step* is
-//! one named use of `once` or `call_once`. The `tokio-postgres` feature also adapts that driver.
-//! The database needs the output of `claimlock schema`.
+//! one named use of `once` or `call_once`. The features `tokio-postgres`, `deadpool-postgres` and
+//! `sqlx` also adapt those crates. The database needs the output of `claimlock schema`.
 
+#[cfg(feature = "effects")]
+mod call;
+#[cfg(feature = "deadpool-postgres")]
+mod deadpool;
 #[cfg(feature = "effects")]
 mod executor;
 #[cfg(feature = "effects")]
 mod fence;
+#[cfg(feature = "effects")]
+pub(crate) mod late;
+#[cfg(feature = "effects")]
+mod pool;
 #[cfg(feature = "tokio-postgres")]
 mod postgres;
 #[cfg_attr(
@@ -16,13 +24,21 @@ mod postgres;
 )]
 pub(crate) mod progress;
 #[cfg(feature = "effects")]
+mod session;
+#[cfg(feature = "sqlx")]
+mod sqlx;
+#[cfg(feature = "effects")]
 mod step;
 
+#[cfg(feature = "sqlx")]
+pub use self::sqlx::{SqlxConnection, SqlxTransaction};
 #[cfg(feature = "effects")]
 pub use {
+    call::Recovery,
     executor::{Executor, Transaction},
     fence::Leadership,
-    step::{Recovery, Step},
+    pool::Pool,
+    step::Step,
 };
 
 use crate::Loss;

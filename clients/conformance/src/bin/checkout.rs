@@ -1,4 +1,4 @@
-//! The checkout service of `tests/effects/README.md`, on axum and tokio-postgres.
+//! The checkout service of `tests/effects/README.md`, on axum and deadpool-postgres.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
@@ -7,12 +7,12 @@ use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{BoxError, Extension, Router};
-use bb8_postgres::{PostgresConnectionManager, bb8};
-use claimlock_client::effects::{DatabaseError, Executor, Recovery, Step};
+use claimlock_client::effects::{Recovery, Step};
 use claimlock_client::middleware::{Claimed, IdempotencyLayer};
 use claimlock_client::{Acquisition, Client, Lock, Policy, Settings, WorkError};
 use claimlock_conformance::report::line;
 use clap::Parser;
+use deadpool_postgres::{Manager, Pool};
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
@@ -34,40 +34,32 @@ struct Options {
     database: tokio_postgres::Config,
     #[arg(long, env = "PROVIDER_URL")]
     provider: String,
-}
-
-#[derive(Clone)]
-struct Pool(bb8::Pool<PostgresConnectionManager<NoTls>>);
-
-impl Executor for Pool {
-    async fn query_text(
-        &self,
-        statement: &str,
-        parameters: &[&str],
-    ) -> Result<Option<String>, DatabaseError> {
-        let connection = self.0.get().await.map_err(DatabaseError::new)?;
-        connection.query_text(statement, parameters).await
-    }
+    #[arg(long, env = "POOL_SIZE", default_value_t = 20)]
+    pool_size: usize,
+    #[arg(long, env = "STARVATION_TIMEOUT_MS")]
+    starvation_timeout_ms: Option<u64>,
 }
 
 #[derive(Clone)]
 struct App {
     client: Client,
     pool: Pool,
+    starvation_timeout: Option<Duration>,
     provider: String,
 }
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let options = Options::parse();
-    let manager = PostgresConnectionManager::new(options.database, NoTls);
+    let manager = Manager::new(options.database, NoTls);
     let app = App {
         client: Client::new(Settings {
             endpoint: options.endpoint,
             tenant: options.tenant,
             ..Settings::default()
         })?,
-        pool: Pool(bb8::Pool::builder().max_size(20).build(manager).await?),
+        pool: Pool::builder(manager).max_size(options.pool_size).build()?,
+        starvation_timeout: options.starvation_timeout_ms.map(Duration::from_millis),
         provider: options.provider,
     };
     let routes = Router::new()
@@ -100,7 +92,13 @@ async fn checkout(
     Extension(claim): Extension<Claimed>,
     headers: HeaderMap,
 ) -> Response {
-    match app.respond(&claim, &headers).await {
+    let result = tokio::select! {
+        result = app.respond(&claim, &headers) => result,
+        _ = app.send("cancel", claim.key(), ""), if headers.contains_key("x-cancel") => {
+            return StatusCode::SERVICE_UNAVAILABLE.into_response();
+        }
+    };
+    match result {
         Ok(response) => response,
         Err(error) if headers.contains_key("x-catch") => {
             (StatusCode::PAYMENT_REQUIRED, error.to_string()).into_response()
@@ -120,7 +118,7 @@ struct NoEffect;
 
 impl App {
     async fn respond(&self, claim: &Claimed, headers: &HeaderMap) -> Result<Response, BoxError> {
-        let (key, mut results) = (claim.key(), Vec::new());
+        let (key, mut results, mut held) = (claim.key(), Vec::new(), Vec::new());
         for action in header(headers, "x-steps")
             .unwrap_or_default()
             .split_terminator(',')
@@ -130,7 +128,8 @@ impl App {
                 Some(("reference", name)) => results.push(claim.reference(name)?.into()),
                 Some(("call", name)) => results.push(self.call(claim, name, headers).await?),
                 Some(("once", name)) => results.push(self.once(claim, name).await?),
-                Some(("insert", _)) => results.push(insert(&*self.pool.0.get().await?, key).await?),
+                Some(("insert", _)) => results.push(insert(&**self.pool.get().await?, key).await?),
+                Some(("hold", _)) => held.push(self.pool.get().await?),
                 Some(("fence", name)) => results.push(self.fence(key, name).await?),
                 _ => return Err(format!("unknown action {action:?}").into()),
             }
@@ -150,6 +149,9 @@ impl App {
         if let Some(millis) = header(headers, "x-rerun-after") {
             step = step.rerun_after(Duration::from_millis(millis.parse()?));
         }
+        if let Some(timeout) = self.starvation_timeout {
+            step = step.starvation_timeout(timeout);
+        }
         let run = async |reference: String| match self.send("charge", claim.key(), &reference).await
         {
             Ok(Recovery::Found(charge)) => Ok(charge),
@@ -164,7 +166,7 @@ impl App {
     }
 
     async fn once(&self, claim: &Claimed, name: &str) -> Result<Value, BoxError> {
-        let mut connection = self.pool.0.get().await?;
+        let mut connection = self.pool.get().await?;
         let tx = connection.transaction().await?;
         let order = claim
             .once(&tx, name, async |tx| {
@@ -189,7 +191,7 @@ impl App {
             return Err("the lock is held".into());
         };
         self.send("locked", key, "").await?;
-        let mut connection = self.pool.0.get().await?;
+        let mut connection = self.pool.get().await?;
         let tx = connection.transaction().await?;
         lock.fence(&tx).await?;
         let order = insert(tx.client(), key).await?;

@@ -34,7 +34,7 @@ impl Executor for Transaction<'_> {
 
 impl super::Transaction for Transaction<'_> {}
 
-fn convert(error: Error) -> DatabaseError {
+pub(super) fn convert(error: Error) -> DatabaseError {
     match error.as_db_error().cloned() {
         Some(sent) => DatabaseError::new(error).with_sqlstate(sent.code().code(), sent.message()),
         None => DatabaseError::new(error),

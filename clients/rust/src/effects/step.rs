@@ -1,11 +1,11 @@
-//! `once` and `call_once`. `tests/effects/README.md` specifies their protocol.
+//! `once`, and what it shares with `call_once`. `tests/effects/README.md` specifies their protocol.
 
-use super::executor::{SCHEMA_VERSION, classify, millis, millis_or};
+use super::executor::{SCHEMA_VERSION, classify, log_notices, millis, millis_or};
 use super::progress::Use;
-use super::{BoxError, EffectError, Executor, RETRY_AFTER, Transaction};
+use super::{BoxError, DatabaseError, EffectError, Executor, RETRY_AFTER, Transaction};
+use crate::Claim;
 use crate::internal::ids::hex;
 use crate::pending_grant::DEFAULT_LEASE;
-use crate::{Claim, Effect, WorkError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -13,13 +13,9 @@ use std::time::Duration;
 
 const BEGIN: &str = "SELECT claimlock_begin($1)";
 const FINISH: &str = "SELECT claimlock_finish($1, $2, $3)";
-const INTEND: &str = "SELECT claimlock_intend($1, $2)";
-const CONFIRM: &str = "SELECT claimlock_confirm($1, $2)";
-const UNSENT: &str = "SELECT claimlock_unsent($1, $2)";
-const RECORD: &str = "SELECT claimlock_record($1, $2, $3, $4)";
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 3600);
-const UNFINISHED: &str = "it was cancelled, panicked or is still running";
+pub(super) const UNFINISHED: &str = "it was cancelled, panicked or is still running";
 
 /// A step's name and options. A string converts into one with the defaults.
 #[derive(Clone, Debug)]
@@ -28,15 +24,18 @@ pub struct Step {
     name: String,
     idle_timeout: Option<Duration>,
     rerun_after: Option<Duration>,
+    pub(super) starvation_timeout: Option<Duration>,
 }
 
 impl Step {
     /// Names a step. The name must be unique within the claim, and the same in every attempt.
+    /// Never put a try number in it: a new name is a new step, which runs again.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
             idle_timeout: None,
             rerun_after: None,
+            starvation_timeout: None,
         }
     }
 
@@ -53,6 +52,13 @@ impl Step {
         self.rerun_after = Some(age);
         self
     }
+
+    /// Sets how long `call_once` waits for a [`Pool`](super::Pool) that makes no progress, before it
+    /// fails without sending the call. The default is the pool's own time limit, or else 10 s.
+    pub fn starvation_timeout(mut self, timeout: Duration) -> Self {
+        self.starvation_timeout = Some(timeout);
+        self
+    }
 }
 
 impl From<&str> for Step {
@@ -65,17 +71,6 @@ impl From<String> for Step {
     fn from(name: String) -> Self {
         Self::new(name)
     }
-}
-
-/// What a provider knows about a reference. It is not an `Option`, so that a failed lookup cannot
-/// pass for "not found" by accident.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Recovery<T> {
-    /// The call's result. One that serializes to `null` leaves the call pending.
-    Found(T),
-    /// The lookup succeeded, and the provider has no such call.
-    NotFound,
 }
 
 impl Claim {
@@ -100,7 +95,7 @@ impl Claim {
         E: From<EffectError>,
         F: Future<Output = Result<T, E>>,
     {
-        let step = Running::start(self, step.into())?;
+        let step = Running::start(self, step.into(), None)?;
         if let Some(replayed) = step.track(step.begin(transaction).await)? {
             return Ok(replayed);
         }
@@ -109,47 +104,21 @@ impl Claim {
         step.query(transaction, FINISH, &[&text, ""]).await?;
         Ok(result)
     }
-
-    /// Starts an external call at most once. `run` sends it with the step's [reference]. If an
-    /// earlier try has no result, `recover` looks that reference up instead. Results are stored as
-    /// for [`Self::once`]; return a definite decline as a result too.
-    ///
-    /// `database` must be a pool or connection for the primary, outside any transaction. Dropping
-    /// the future leaves the call pending.
-    ///
-    /// # Errors
-    ///
-    /// Fails with [`EffectError::InFlight`] if the result is unknown. After every error except
-    /// [`EffectError::NoEffect`], the step is [unresolved](Self::unresolved_step).
-    ///
-    /// [reference]: Self::reference
-    pub async fn call_once<T, E, R, F>(
-        &self,
-        database: &impl Executor,
-        step: impl Into<Step>,
-        run: impl FnOnce(String) -> R,
-        recover: impl FnOnce(String) -> F,
-    ) -> Result<T, EffectError>
-    where
-        T: Serialize + DeserializeOwned,
-        E: Into<BoxError>,
-        R: Future<Output = Result<T, WorkError<E>>>,
-        F: Future<Output = Result<Recovery<T>, E>>,
-    {
-        let step = Running::start(self, step.into())?;
-        step.track(step.call(database, run, recover).await)
-    }
 }
 
-struct Running<'a> {
-    claim: &'a Claim,
-    id: Use,
+pub(super) struct Running<'a> {
+    pub(super) claim: &'a Claim,
+    pub(super) id: Use,
     /// The first parameter of every statement.
-    arguments: String,
+    pub(super) arguments: String,
 }
 
 impl<'a> Running<'a> {
-    fn start(claim: &'a Claim, step: Step) -> Result<Self, EffectError> {
+    pub(super) fn start(
+        claim: &'a Claim,
+        step: Step,
+        invocation: Option<&str>,
+    ) -> Result<Self, EffectError> {
         let reference = claim.derive_reference(&step.name);
         let mut progress = claim.progress();
         let id = progress.next_use(reference.clone().unwrap_or_default());
@@ -161,6 +130,7 @@ impl<'a> Running<'a> {
             "request": hex(claim.granted.request_digest()),
             "id": reference,
             "attempt": progress.attempt(),
+            "invocation": invocation,
             "scope": claim.message().scope,
             "key": claim.message().key,
             "name": step.name,
@@ -180,7 +150,7 @@ impl<'a> Running<'a> {
     }
 
     /// Tells the claim whether the step is resolved.
-    fn track<T>(&self, result: Result<T, EffectError>) -> Result<T, EffectError> {
+    pub(super) fn track<T>(&self, result: Result<T, EffectError>) -> Result<T, EffectError> {
         match &result {
             Ok(_) | Err(EffectError::NoEffect(_)) => self.claim.progress().resolve(&self.id),
             Err(error) => {
@@ -208,81 +178,6 @@ impl<'a> Running<'a> {
         Ok(None)
     }
 
-    async fn call<T, E, R, F>(
-        &self,
-        database: &impl Executor,
-        run: impl FnOnce(String) -> R,
-        recover: impl FnOnce(String) -> F,
-    ) -> Result<T, EffectError>
-    where
-        T: Serialize + DeserializeOwned,
-        E: Into<BoxError>,
-        R: Future<Output = Result<T, WorkError<E>>>,
-        F: Future<Output = Result<Recovery<T>, E>>,
-    {
-        let mut reply = self.query(database, INTEND, &["0"]).await?;
-        if reply["action"] == "recover" {
-            self.mark_pending();
-            self.claim.progress().mark_worked();
-            let recovery = recover(self.id.reference.clone()).await;
-            if let Recovery::Found(result) = recovery.map_err(|error| self.pending(error))? {
-                if matches!(serde_json::to_value(&result), Ok(Value::Null)) {
-                    return Err(self.pending("recover found null; return a result or NotFound"));
-                }
-                return self.record(database, "0", result).await;
-            }
-            if reply["may_rerun"] == true {
-                let tries = reply["tries"].to_string();
-                reply = self.query(database, INTEND, &[&tries]).await?;
-            }
-        }
-        match reply["action"].as_str() {
-            Some("run") => {}
-            Some("recover") => return Err(self.pending("the provider has no record of it yet")),
-            _ => return stored_result(&reply),
-        }
-
-        let tries = reply["tries"].to_string();
-        self.confirm(database, &tries).await?;
-        match run(self.id.reference.clone()).await {
-            Ok(result) => self.record(database, &tries, result).await,
-            Err(failure) if failure.effect == Effect::None => {
-                let unsent = self.query(database, UNSENT, &[&tries]).await;
-                unsent.map_err(|error| self.pending(error))?;
-                let cause: BoxError = failure.error.into();
-                Err(EffectError::NoEffect(cause.into()))
-            }
-            Err(failure) => Err(self.pending(failure.error)),
-        }
-    }
-
-    /// Checks that the intent is committed and the lease is valid, or else withdraws the intent.
-    async fn confirm(&self, database: &impl Executor, tries: &str) -> Result<(), EffectError> {
-        self.mark_pending();
-        let confirmed = self.query(database, CONFIRM, &[tries]).await;
-        let result = confirmed.and_then(|_| self.claim.progress().start_work());
-        if result.is_err()
-            && let Err(error) = self.query(database, UNSENT, &[tries]).await
-        {
-            tracing::debug!(reference = self.id.reference, %error, "failed to mark call as unsent");
-        }
-        result
-    }
-
-    async fn record<T: Serialize + DeserializeOwned>(
-        &self,
-        database: &impl Executor,
-        tries: &str,
-        result: T,
-    ) -> Result<T, EffectError> {
-        let recording = async {
-            let text = encode(result)?;
-            decode::<T>(&text)?;
-            stored_result(&self.query(database, RECORD, &[tries, &text, ""]).await?)
-        };
-        recording.await.map_err(|error| self.pending(error))
-    }
-
     async fn query(
         &self,
         database: &impl Executor,
@@ -291,6 +186,14 @@ impl<'a> Running<'a> {
     ) -> Result<Value, EffectError> {
         let parameters = [&[self.arguments.as_str()], parameters].concat();
         let result = database.query_text(statement, &parameters).await;
+        self.parse(statement, result)
+    }
+
+    pub(super) fn parse(
+        &self,
+        statement: &str,
+        result: Result<Option<String>, DatabaseError>,
+    ) -> Result<Value, EffectError> {
         let text = result.map_err(|error| match error.sqlstate() {
             Some("55P03") => self.in_flight(false, error.into()),
             _ => classify(error),
@@ -300,26 +203,11 @@ impl<'a> Running<'a> {
                 "the executor did not return the value of {statement}: {error}"
             ))
         })?;
-        if let Some(warning) = reply["warning"].as_str() {
-            tracing::warn!("{warning}");
-        }
-        if let Some(error) = reply["error"].as_str() {
-            tracing::error!("{error}");
-        }
+        log_notices(&reply);
         Ok(reply)
     }
 
-    /// Sets the error that remains if the future is dropped.
-    fn mark_pending(&self) {
-        let error = self.pending(UNFINISHED);
-        self.claim.progress().mark_unresolved(&self.id, error);
-    }
-
-    fn pending(&self, cause: impl Into<BoxError>) -> EffectError {
-        self.in_flight(true, cause.into())
-    }
-
-    fn in_flight(&self, is_pending: bool, cause: BoxError) -> EffectError {
+    pub(super) fn in_flight(&self, is_pending: bool, cause: BoxError) -> EffectError {
         EffectError::InFlight {
             reference: self.id.reference.clone(),
             is_pending,
@@ -329,7 +217,7 @@ impl<'a> Running<'a> {
     }
 }
 
-fn encode(result: impl Serialize) -> Result<String, EffectError> {
+pub(super) fn encode(result: impl Serialize) -> Result<String, EffectError> {
     serde_json::to_string(&result).map_err(|error| {
         EffectError::Usage(format!(
             "the step's result cannot be stored as JSON: {error}"
@@ -337,7 +225,7 @@ fn encode(result: impl Serialize) -> Result<String, EffectError> {
     })
 }
 
-fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EffectError> {
+pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EffectError> {
     serde_json::from_str(text).map_err(|error| {
         EffectError::Usage(format!(
             "the step's result cannot be restored from JSON: {error}"
@@ -345,6 +233,6 @@ fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EffectError> {
     })
 }
 
-fn stored_result<T: DeserializeOwned>(reply: &Value) -> Result<T, EffectError> {
+pub(super) fn stored_result<T: DeserializeOwned>(reply: &Value) -> Result<T, EffectError> {
     decode(reply["result"].as_str().unwrap_or_default())
 }

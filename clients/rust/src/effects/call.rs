@@ -1,0 +1,239 @@
+//! `call_once`. `tests/effects/README.md` specifies its protocol.
+
+use super::late::{LateWrite, WITHDRAW};
+use super::session::Session;
+use super::step::{Running, Step, UNFINISHED, decode, encode, stored_result};
+use super::{BoxError, DatabaseError, EffectError, Executor};
+use crate::{Claim, Effect, WorkError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+const INTEND: &str = "SELECT claimlock_intend($1, $2)";
+const CONFIRM: &str = "SELECT claimlock_confirm($1, $2)";
+const UNSENT: &str = "SELECT claimlock_unsent($1, $2)";
+const RECORD: &str = "SELECT claimlock_record($1, $2, $3, $4)";
+
+/// What a provider knows about a reference. It is not an `Option`, so that a failed lookup cannot
+/// pass for "not found" by accident.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Recovery<T> {
+    /// The call's result. One that serializes to `null` leaves the call pending.
+    Found(T),
+    /// The lookup succeeded, and the provider has no such call.
+    NotFound,
+}
+
+impl Claim {
+    /// Starts an external call at most once. `run` sends it with the step's [reference]. If an
+    /// earlier try has no result, `recover` looks that reference up instead. Results are stored as
+    /// for [`Self::once`]; return a definite decline as a result too.
+    ///
+    /// `database` should be a small [`Pool`](super::Pool) that nothing else uses, and must be for the
+    /// primary and outside any transaction. After an outage or a dropped future, the client then
+    /// keeps trying to record that `run` did not start, or what it returned. Dropping the future
+    /// during `run` leaves the call pending.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`EffectError::InFlight`] if the result is unknown. After every error except
+    /// [`EffectError::NoEffect`], the step is [unresolved](Self::unresolved_step).
+    ///
+    /// [reference]: Self::reference
+    pub async fn call_once<T, E, R, F>(
+        &self,
+        database: &impl Executor,
+        step: impl Into<Step>,
+        run: impl FnOnce(String) -> R,
+        recover: impl FnOnce(String) -> F,
+    ) -> Result<T, EffectError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: Into<BoxError>,
+        R: Future<Output = Result<T, WorkError<E>>>,
+        F: Future<Output = Result<Recovery<T>, E>>,
+    {
+        let (step, invocation): (Step, _) = (step.into(), crate::new_token());
+        let mut call = Call {
+            session: Session::new(&self.client, database, step.starvation_timeout),
+            step: Running::start(self, step, Some(&invocation))?,
+            invocation,
+        };
+        let result = call.perform(run, recover).await;
+        let result = call.step.track(result);
+        call.session.end().await;
+        result
+    }
+}
+
+/// One invocation of `call_once`.
+struct Call<'a, D> {
+    step: Running<'a>,
+    session: Session<'a, D>,
+    invocation: String,
+}
+
+impl<D: Executor> Call<'_, D> {
+    async fn perform<T, E, R, F>(
+        &mut self,
+        run: impl FnOnce(String) -> R,
+        recover: impl FnOnce(String) -> F,
+    ) -> Result<T, EffectError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: Into<BoxError>,
+        R: Future<Output = Result<T, WorkError<E>>>,
+        F: Future<Output = Result<Recovery<T>, E>>,
+    {
+        let reference = self.step.id.reference.clone();
+        let mut reply = self.intend("0").await?;
+        if reply["action"] == "recover" {
+            self.session.release();
+            self.mark_pending();
+            self.step.claim.progress().mark_worked();
+            let recovery = recover(reference.clone()).await;
+            if let Recovery::Found(result) = recovery.map_err(|error| self.pending(error))? {
+                if matches!(serde_json::to_value(&result), Ok(Value::Null)) {
+                    return Err(self.pending("recover found null; return a result or NotFound"));
+                }
+                return self.record("0", result).await;
+            }
+            if reply["may_rerun"] == true {
+                reply = self.intend(&reply["tries"].to_string()).await?;
+            }
+        }
+        match reply["action"].as_str() {
+            Some("run") => {}
+            Some("recover") => return Err(self.pending("the provider has no record of it yet")),
+            _ => return stored_result(&reply),
+        }
+
+        let tries = reply["tries"].to_string();
+        self.confirm(&tries).await?;
+        self.session.release();
+        // From here on, the provider may receive the call.
+        self.session.due = None;
+        match run(reference).await {
+            Ok(result) => self.record(&tries, result).await,
+            Err(failure) if failure.effect == Effect::None => {
+                let unsent = self.mark_unsent(&tries).await;
+                unsent.map_err(|error| self.pending(error))?;
+                let cause: BoxError = failure.error.into();
+                Err(EffectError::NoEffect(cause.into()))
+            }
+            Err(failure) => Err(self.pending(failure.error)),
+        }
+    }
+
+    /// Leaves a withdrawal due, unless the database has said that it wrote no intent.
+    async fn intend(&mut self, not_found: &str) -> Result<Value, EffectError> {
+        let caught_up = self.session.catch_up(&self.step.id.reference).await;
+        caught_up.map_err(EffectError::Database)?;
+        let connected = self.session.connect().await;
+        connected.map_err(EffectError::Database)?;
+
+        self.session.due = Some(self.late_write(WITHDRAW, &[]));
+        let result = self.query(INTEND, not_found).await;
+        if result.as_ref().is_err_and(is_refusal) {
+            self.session.due = None;
+        }
+        let reply = self.step.parse(INTEND, result)?;
+        if reply["action"] != "run" {
+            self.session.due = None;
+        }
+        Ok(reply)
+    }
+
+    /// Checks that the intent is committed and the lease is valid, or else marks the try as unsent.
+    async fn confirm(&mut self, tries: &str) -> Result<(), EffectError> {
+        self.mark_pending();
+        let confirmed = self.query(CONFIRM, tries).await;
+        let confirmed = self.step.parse(CONFIRM, confirmed);
+        let result = confirmed.and_then(|_| self.step.claim.progress().start_work());
+        if result.is_err()
+            && let Err(error) = self.mark_unsent(tries).await
+        {
+            let reference = &self.step.id.reference;
+            tracing::debug!(reference, %error, "failed to mark call as unsent");
+        }
+        result
+    }
+
+    /// Unlike a withdrawal, this works on schema 1. There it can match a later invocation, so it is
+    /// never retried.
+    async fn mark_unsent(&mut self, tries: &str) -> Result<(), EffectError> {
+        self.session.due = Some(self.late_write(WITHDRAW, &[]));
+        let result = self.query(UNSENT, tries).await;
+        if result.as_ref().err().is_none_or(is_refusal) {
+            self.session.due = None;
+        }
+        self.step.parse(UNSENT, result).map(drop)
+    }
+
+    async fn record<T: Serialize + DeserializeOwned>(
+        &mut self,
+        tries: &str,
+        result: T,
+    ) -> Result<T, EffectError> {
+        let text = encode(result).and_then(|text| decode::<T>(&text).map(|_| text));
+        let text = text.map_err(|error| self.unstorable::<T>(&error))?;
+        let write = self.late_write(RECORD, &[tries, &text, ""]);
+        match self.session.record(write).await {
+            // The result is too large, or the database's encoding cannot hold it.
+            Err(error) if error.sqlstate() == Some("CL011") || error.class() == Some("22") => {
+                Err(self.unstorable::<T>(&error))
+            }
+            result => {
+                let reply = self.step.parse(RECORD, result);
+                let stored = reply.and_then(|reply| stored_result(&reply));
+                stored.map_err(|error| self.pending(error))
+            }
+        }
+    }
+
+    async fn query(
+        &mut self,
+        statement: &str,
+        tries: &str,
+    ) -> Result<Option<String>, DatabaseError> {
+        let parameters = [&self.step.arguments, tries];
+        self.session.query(statement, &parameters).await
+    }
+
+    fn late_write(&self, statement: &'static str, parameters: &[&str]) -> LateWrite {
+        let parameters = [&[self.step.arguments.as_str()], parameters].concat();
+        LateWrite {
+            reference: self.step.id.reference.clone(),
+            invocation: self.invocation.clone(),
+            statement,
+            parameters: parameters.into_iter().map(str::to_owned).collect(),
+            is_reported: false.into(),
+        }
+    }
+
+    fn unstorable<T>(&self, cause: &dyn std::error::Error) -> EffectError {
+        let (reference, name) = (&self.step.id.reference, std::any::type_name::<T>());
+        let message = format!(
+            "call {reference} has happened, but its result, a {name}, cannot be stored, so the \
+             call stays pending until run and recover return one that can: {cause}"
+        );
+        tracing::error!(reference, "{message}");
+        EffectError::Usage(message)
+    }
+
+    /// Sets the error that remains if the future is dropped.
+    fn mark_pending(&self) {
+        let error = self.pending(UNFINISHED);
+        (self.step.claim.progress()).mark_unresolved(&self.step.id, error);
+    }
+
+    fn pending(&self, cause: impl Into<BoxError>) -> EffectError {
+        self.step.in_flight(true, cause.into())
+    }
+}
+
+/// Whether the database answered that the statement changed nothing.
+fn is_refusal(error: &DatabaseError) -> bool {
+    !error.is_transient() || error.sqlstate() == Some("55P03")
+}
