@@ -66,17 +66,19 @@ async fn markers_keep_their_keys() {
         let variant = release.variants(&[Backend::Ledger]).next().unwrap();
         let stores = Stores::start(variant, Some(database.url())).await;
         let mut old = stores.serve(&release.binary()).await;
-        let markers = eventually("both markers", async || {
+        // Since 0.4.0, a ledger has two markers.
+        let expected = if release.format >= 4 { 3 } else { 2 };
+        let markers = eventually("all markers", async || {
             let keys = stores.redis.list("KEYS cl:m*").await;
-            (keys.len() == 2).then(|| keys.join(" "))
+            (keys.len() == expected).then(|| keys.join(" "))
         })
         .await;
         old.terminate().await;
         stores.redis.run(&format!("DEL {markers}")).await;
         let _new = stores.serve(FILE).await;
         eventually("the same markers", async || {
-            let count: u8 = stores.redis.query(&format!("EXISTS {markers}")).await;
-            (count == 2).then_some(())
+            let count: usize = stores.redis.query(&format!("EXISTS {markers}")).await;
+            (count == expected).then_some(())
         })
         .await;
     }
@@ -107,8 +109,8 @@ async fn data_loss_records_are_shared() {
                 let acknowledge = format!("data-loss acknowledge {id} --reason r");
                 second.exits(0, &acknowledge).await;
                 eventually("the acknowledgement to arrive", async || {
-                    let listed = first.stdout(0, "data-loss ls").await;
-                    listed.is_empty().then_some(())
+                    let listed = first.exits(0, "data-loss ls").await;
+                    listed.stdout.is_empty().then_some(())
                 })
                 .await;
             }
