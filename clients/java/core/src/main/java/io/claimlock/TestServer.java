@@ -5,6 +5,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.lang.ProcessBuilder.Redirect;
+import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.nio.file.Files;
@@ -57,7 +58,7 @@ public final class TestServer implements AutoCloseable {
   private void reservePort() throws IOException {
     if (System.getProperty("os.name").equals("Linux")) {
       reservation.setReuseAddress(true);
-      reservation.bind(new InetSocketAddress("127.0.0.1", 0));
+      reservation.bind(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0));
       address = "127.0.0.1:" + reservation.getLocalPort();
     }
   }

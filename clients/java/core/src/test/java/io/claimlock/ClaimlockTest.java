@@ -320,7 +320,8 @@ class ClaimlockTest {
   void aStoppedServerKeepsItsPort(@TempDir Path directory) throws IOException {
     var stopped = new TestServer(directory);
     stopped.close();
-    var address = new InetSocketAddress("127.0.0.1", URI.create(stopped.endpoint()).getPort());
+    int port = URI.create(stopped.endpoint()).getPort();
+    var address = new InetSocketAddress(InetAddress.getLoopbackAddress(), port);
     try (var other = new Socket()) {
       // Without SO_REUSEADDR, binding conflicts whenever the kernel's choice of a port would.
       assertThatThrownBy(() -> other.bind(address)).isInstanceOf(BindException.class);
