@@ -24,7 +24,7 @@ BEGIN
   PERFORM FROM claimlock_effects WHERE claim = new.claim AND id = new.id AND result IS NOT NULL;
   IF NOT FOUND THEN
     PERFORM claimlock_raise('CL011', 'step "' || new.name || '" cannot commit without its result: pass once an open transaction, '
-      'not a pool or an autocommit connection, and commit only after once has succeeded');
+      || 'not a pool or an autocommit connection, and commit only after once has succeeded');
   END IF;
   RETURN NULL;
 END $$;
@@ -76,7 +76,7 @@ DECLARE
 BEGIN
   IF (a->'version')::int > claimlock_schema_version() THEN
     PERFORM claimlock_raise('CL013', 'this client needs version ' || (a->>'version') || ' of the Claimlock schema: '
-      'apply the output of a newer `claimlock schema`');
+      || 'apply the output of a newer `claimlock schema`');
   END IF;
   IF timeout = '0' OR a->>'idle_timeout_ms' IS NOT NULL THEN
     timeout := coalesce(a->>'idle_timeout_ms', greatest(2 * (a->'lease_ms')::int, 60000)::text);
@@ -113,10 +113,10 @@ BEGIN
     PERFORM claimlock_raise('CL011', 'the name "' || e.name || '" is used with both once and call_once');
   ELSIF e.used_by = s->>'attempt' AND NOT e.unsent AND NOT is_rerun AND (e.started_by = s->>'invocation') IS NOT TRUE THEN
     PERFORM claimlock_raise('CL011', 'this attempt has already used the name "' || e.name || '". '
-      'If a loop or a retry wrapper has repeated the same step, retry only the transaction that failed, '
-      'or let the request fail and retry it with the same key. '
-      'Never put a try number in a name, because the step would then happen twice. '
-      'If these are different steps, such as one for each item, add the item''s ID to the name');
+      || 'If a loop or a retry wrapper has repeated the same step, retry only the transaction that failed, '
+      || 'or let the request fail and retry it with the same key. '
+      || 'Never put a try number in a name, because the step would then happen twice. '
+      || 'If these are different steps, such as one for each item, add the item''s ID to the name');
   ELSIF e.result IS NULL AND NOT is_call THEN
     PERFORM claimlock_raise('CL011', 'step "' || e.name || '" was committed without a result while its trigger was disabled');
   END IF;
@@ -174,7 +174,7 @@ BEGIN
   WHERE claim = s->>'claim' AND id = s->>'id' AND tries = 0 AND result IS NULL;
   IF NOT FOUND THEN
     PERFORM claimlock_raise('CL011', 'step "' || (s->>'name') || '" did not begin in this transaction: '
-      'its callback must not commit or roll back');
+      || 'its callback must not commit or roll back');
   END IF;
   RETURN '{}';
 END $$;
@@ -226,7 +226,7 @@ BEGIN
   SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id' AND tries >= try::int;
   IF NOT FOUND OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
     PERFORM claimlock_raise('CL011', 'call_once cannot run in a transaction, because a rollback would erase its record: '
-      'pass an autocommit connection or pool for the primary');
+      || 'pass an autocommit connection or pool for the primary');
   ELSIF e.tries <> try::int OR e.started_by NOT IN (s->>'attempt', coalesce(s->>'invocation', s->>'attempt'))
     OR e.unsent OR e.result IS NOT NULL THEN
     PERFORM claimlock_raise('55P03', 'another attempt has taken over step "' || e.name || '"');
@@ -382,7 +382,7 @@ BEGIN
         failures := failures + 1;
         IF failures = 60 THEN
           PERFORM claimlock_raise('55P03', 'claimlock_effects has been in use by other transactions for a minute, and nothing was '
-            'changed: look for a long transaction or a backup in pg_stat_activity, and apply the schema again');
+            || 'changed: look for a long transaction or a backup in pg_stat_activity, and apply the schema again');
         END IF;
         PERFORM pg_sleep(0.7);
     END;
@@ -425,8 +425,8 @@ END IF;
 
 IF NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('claimlock_effects_pending') AND indisvalid) THEN
   RAISE WARNING USING MESSAGE = 'claimlock_pending reads the whole table, which is too large to index during the upgrade. '
-    'Run outside a transaction: DROP INDEX CONCURRENTLY IF EXISTS claimlock_effects_pending; '
-    'CREATE INDEX CONCURRENTLY claimlock_effects_pending ON claimlock_effects (at) WHERE index_as = ''pending'';';
+    || 'Run outside a transaction: DROP INDEX CONCURRENTLY IF EXISTS claimlock_effects_pending; '
+    || 'CREATE INDEX CONCURRENTLY claimlock_effects_pending ON claimlock_effects (at) WHERE index_as = ''pending'';';
 END IF;
 
 -- Calls that may have been sent and have no result, including those still running.
@@ -453,7 +453,7 @@ BEGIN
     WHERE oid = ANY (string_to_array(relations, ', ')::regclass[]) AND grantee IN (to_regrole('anon'), to_regrole('authenticated'))
   ) THEN
     RAISE WARNING USING MESSAGE = 'the roles of a public HTTP API may be able to read keys and delete steps. '
-      'Unless your application connects as one of them, run: REVOKE ALL ON ' || relations || ' FROM ' || roles || ';';
+      || 'Unless your application connects as one of them, run: REVOKE ALL ON ' || relations || ' FROM ' || roles || ';';
   END IF;
 END;
 END

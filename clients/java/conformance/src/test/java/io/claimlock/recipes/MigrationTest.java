@@ -2,6 +2,7 @@ package io.claimlock.recipes;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.springframework.jdbc.datasource.init.ScriptUtils.EOF_STATEMENT_SEPARATOR;
 
 import java.io.IOException;
 import java.net.URL;
@@ -15,14 +16,11 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
-import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.core.io.DefaultResourceLoader;
 import org.springframework.core.io.FileSystemResource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
-import org.springframework.jdbc.support.JdbcTransactionManager;
-import org.springframework.transaction.support.TransactionTemplate;
 
 /** The recipes of "Migration tools". */
 @Timeout(120)
@@ -79,17 +77,15 @@ class MigrationTest {
 
   @Test
   void springInitializer() throws IOException {
-    var control = new ResourceDatabasePopulator(new FileSystemResource(SCHEMA));
-    assertThatThrownBy(() -> control.execute(database))
+    var populator = new ResourceDatabasePopulator(new FileSystemResource(SCHEMA));
+    assertThatThrownBy(() -> populator.execute(database))
         .hasStackTraceContaining("Unterminated dollar quote");
-    try (var context = new AnnotationConfigApplicationContext()) {
-      context.setResourceLoader(new DefaultResourceLoader(classPath));
-      context.registerBean(JdbcTemplate.class, () -> jdbc);
-      context.registerBean(TransactionTemplate.class, new JdbcTransactionManager(database));
-      context.register(ClaimlockSchema.class);
-      context.refresh();
-    }
-    assertInstalled();
-    Servers.assertDocumented(ClaimlockSchema.class);
+    assertThat(Servers.page()).contains("spring.sql.init.separator=" + EOF_STATEMENT_SEPARATOR);
+    populator.setSeparator(EOF_STATEMENT_SEPARATOR);
+    populator.execute(database);
+    // Spring removes comments and joins lines, so the functions' text differs.
+    String functions = "SELECT proname FROM pg_proc WHERE proname LIKE 'claimlock%' ORDER BY 1";
+    assertThat(jdbc.queryForList(functions)).isEqualTo(Servers.jdbc.queryForList(functions));
+    assertThat(jdbc.queryForObject("SELECT claimlock_sweep()", Long.class)).isZero();
   }
 }
