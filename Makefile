@@ -175,10 +175,12 @@ go-tests: $(call with,node,history-tests)
 history-tests:
 	$(on-debug-binary) $(go) test -count 1 -short . ./history
 
-test-go: test-needs ## The Go client's own tests. GOTOOLCHAIN selects another Go release.
+test-go: test-needs ## The Go client's own tests, and its Stripe recipe. GOTOOLCHAIN selects another Go release.
 	@$(needs) go
 	cargo test $(workspace) --no-run
 	$(test-go-client)
+	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && cd clients/go && $$staticcheck -tags stripe ./internal/effects/...
+	$(on-debug-binary) CGO_ENABLED=0 go -C clients/go test -count 1 -tags stripe -run Stripe ./internal/effects
 
 test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 3.5.
 	@$(needs) java
@@ -187,7 +189,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 	$(on-debug-binary) $(mvn) clean test
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
-	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-java test-newest test-examples test-install $(stores) test-cluster test-model test-robustness \
+	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-go test-java test-newest test-examples test-install $(stores) test-cluster test-model test-robustness \
 		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
 
 unit: test-needs all-clients ##! Run the tests of any tier whose names contain TEST.
