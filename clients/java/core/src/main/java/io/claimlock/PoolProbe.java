@@ -41,6 +41,11 @@ class PoolProbe {
     return 0;
   }
 
+  /** Zero if unknown. */
+  int maxSize() {
+    return 0;
+  }
+
   /** Whether an error is the pool's time limit, reached because all connections were in use. */
   boolean isBusy(SQLException error, long waited, boolean hasMoved) {
     return Sql.state(error).isEmpty() && waited >= MIN_TIMEOUT;
@@ -100,6 +105,11 @@ class PoolProbe {
     int waitingThreads() {
       HikariPoolMXBean state = hikari.getHikariPoolMXBean();
       return state == null ? 0 : state.getThreadsAwaitingConnection();
+    }
+
+    @Override
+    int maxSize() {
+      return hikari.getMaximumPoolSize();
     }
 
     @Override

@@ -38,6 +38,7 @@ final class PoolWait {
 
   private static final long BRIEF_TIME = 200 * MILLISECOND;
   private static final long DEFAULT_STARVATION_TIMEOUT = 10 * SECOND;
+  private static final long MAX_PRESUMED_PROGRESS = 60 * SECOND;
   private static final long CHECK_INTERVAL = 25 * MILLISECOND;
   private static final Map<DataSource, Activity> ACTIVITY = new MapMaker().weakKeys().makeMap();
 
@@ -53,7 +54,7 @@ final class PoolWait {
 
   // Shared with the timer, and guarded by this.
   private long seemedToMoveAt = startedAt;
-  private int otherWaits;
+  private int lastOtherWaits;
   private boolean isWaiting = true;
   private boolean hasExpired;
 
@@ -121,7 +122,10 @@ final class PoolWait {
             || !probe.isBusy(error, now() - triedAt, hasMoved)) {
           throw e;
         }
-        if (patience == Patience.UNTIL_STARVED && !hasMoved && idleSince(startedAt) >= timeout) {
+        if (patience == Patience.UNTIL_STARVED
+            && !hasMoved
+            && !isPresumedMoving()
+            && idleSince(startedAt) >= timeout) {
           throw withMessage(error, starvationMessage());
         }
       }
@@ -132,17 +136,31 @@ final class PoolWait {
     return now() - Math.max(time, activity.movedAt);
   }
 
+  private int otherWaits() {
+    return Math.max(0, probe.waitingThreads() - activity.waits.get());
+  }
+
+  /**
+   * Under steady load, a moving queue keeps its length, and so looks like a stuck one. It gets more
+   * time if the waiting calls are too few to be holding all the connections themselves.
+   */
+  private boolean isPresumedMoving() {
+    return otherWaits() > 0
+        && activity.waits.get() < probe.maxSize()
+        && idleSince(startedAt) < MAX_PRESUMED_PROGRESS;
+  }
+
   private synchronized void check() {
     if (!isWaiting || hasExpired || timeout == 0) {
       return;
     }
     // The application's own use of the pool shows only as a shorter queue. A thread that gives up
-    // also shortens it, so this never extends a wait beyond the pool's own limit.
-    int others = Math.max(0, probe.waitingThreads() - activity.waits.get());
-    if (others < otherWaits || !probe.isFull()) {
+    // also shortens it, so that alone never extends a wait beyond the pool's own limit.
+    int others = otherWaits();
+    if (others < lastOtherWaits || !probe.isFull() || isPresumedMoving()) {
       seemedToMoveAt = now();
     }
-    otherWaits = others;
+    lastOtherWaits = others;
     long waited = patience == Patience.BRIEF ? now() - startedAt : idleSince(seemedToMoveAt);
     if (waited >= timeout && !thread.isInterrupted()) {
       hasExpired = true;

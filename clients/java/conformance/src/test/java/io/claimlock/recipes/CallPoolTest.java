@@ -33,7 +33,7 @@ import org.junit.jupiter.params.provider.MethodSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 
-/** How {@code callOnce} waits for a pool. Every pool here has one connection. */
+/** How {@code callOnce} waits for a pool. Most pools here have one connection. */
 @Timeout(60)
 class CallPoolTest {
   private static final Duration SHORT = Duration.ofMillis(250);
@@ -139,6 +139,34 @@ class CallPoolTest {
       for (Future<String> other : queue) {
         assertThat(other.get()).isEqualTo("paid");
       }
+    }
+  }
+
+  /** Each of the application's threads queues again at once, so the queue keeps its length. */
+  @ParameterizedTest
+  @ValueSource(booleans = {true, false})
+  void waitsInQueueOfConstantLength(boolean hasOwnLimit) throws Exception {
+    try (var source = hikari(2, hasOwnLimit ? SHORT : NONE)) {
+      source.getConnection().close();
+      long end = System.nanoTime() + Duration.ofSeconds(2).toNanos();
+      Callable<Void> queries =
+          () -> {
+            while (System.nanoTime() < end) {
+              try (Connection unused = source.getConnection()) {
+                Thread.sleep(200);
+              } catch (SQLTransientConnectionException e) {
+                // The application's own waits reach the pool's limit too.
+              }
+            }
+            return null;
+          };
+      for (int i = 0; i < 20; i++) {
+        var unused = threads.schedule(queries, 10L * i, MILLISECONDS);
+      }
+      Thread.sleep(300);
+      CallPool pool =
+          hasOwnLimit ? CallPool.of(source) : CallPool.of(source).starvationTimeout(SHORT);
+      assertThat(charge(key, pool, r -> "paid")).isEqualTo("paid");
     }
   }
 
