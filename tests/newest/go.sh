@@ -4,10 +4,9 @@ set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 copy=$root/target/newest/go
 rm -rf "$copy"
-mkdir -p "$copy/clients" "$copy/tests/effects"
+mkdir -p "$copy/clients"
 cp -R "$root/clients/go" "$copy/clients"
-cp "$root/tests/effects/postgres.sh" "$copy/tests/effects"
-ln -s "$root/src" "$root/scripts" "$copy"
+ln -s "$root/src" "$root/scripts" "$root/tests" "$copy"
 cd "$copy/clients/go"
 
 # A new release can need a newer Go.

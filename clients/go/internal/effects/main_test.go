@@ -40,11 +40,17 @@ func TestMain(m *testing.M) {
 	must(db.Exec("CREATE TABLE orders (id serial, key text)"))
 
 	server := must(testserver.Start())
-	defer server.Stop()
+	var code int
+	defer func() {
+		server.Stop()
+		if code != 0 {
+			log.Print(server.Log())
+		}
+	}()
 	endpoint = server.Endpoint
 	client = must(claimlock.New(claimlock.Config{Endpoint: endpoint}))
 	defer client.Close()
-	m.Run()
+	code = m.Run()
 }
 
 func must[T any](value T, err error) T {

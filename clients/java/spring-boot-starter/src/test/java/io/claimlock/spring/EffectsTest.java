@@ -62,6 +62,8 @@ import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.EnumSource;
@@ -236,6 +238,11 @@ class EffectsTest {
       return new JwtAuthenticationToken(jwt, List.of(), "anna");
     }
   }
+
+  @RegisterExtension
+  static final AfterEachCallback SERVER_LOG =
+      test ->
+          test.getExecutionException().ifPresent(e -> e.addSuppressed(new Exception(server.log())));
 
   @BeforeAll
   static void start() throws IOException {
