@@ -35,7 +35,7 @@ select_tests() { # path
     # The first match applies.
     case $1 in
         */Cargo.toml | tests/it/main.rs | tests/it/support* | src/lib.rs) return 1 ;;
-        src/ledger/effects.sql | tests/effects/postgres.sh) return 1 ;;
+        src/application/schema.sql | tests/effects/postgres.sh) return 1 ;;
         clients/typescript/*) before+=(typescript-lint) toolchains+=(node) ;;
         clients/python/*) before+=(python-lint) toolchains+=(python) ;;
         clients/go/*) before+=(go-lint go-client) toolchains+=(go) after+=(test-go) ;;

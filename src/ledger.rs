@@ -56,9 +56,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// The SQL for an application's own database, which the clients call. The server never runs it.
-pub(crate) const APPLICATION_SCHEMA: &[u8] = include_bytes!("ledger/effects.sql");
-
 /// Connection and retention settings of a [`Ledger`].
 #[derive(Clone)]
 pub struct LedgerSettings {

@@ -24,6 +24,6 @@ Examples:
 pub(super) struct Schema;
 
 pub(super) fn run() -> Result<ExitCode, Error> {
-    output::write(crate::ledger::APPLICATION_SCHEMA)?;
+    output::write(include_bytes!("../application/schema.sql"))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 ROOT = Path(__file__).parents[2]
-SCHEMA = (ROOT / "src/ledger/effects.sql").read_text()
+SCHEMA = (ROOT / "src/application/schema.sql").read_text()
 SCHEMA_1 = (ROOT / "tests/compat/v4/schema.sql").read_text()
 ORDERS = "CREATE TABLE orders (id serial PRIMARY KEY, key text NOT NULL); CREATE INDEX ON orders (key);"
 # As many finished checkouts as the parameter says, over the last 70 days. Ten of their calls are pending.

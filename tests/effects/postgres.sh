@@ -5,7 +5,7 @@
 #   tests/effects/postgres.sh [POSTGRES_OPTION...]
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-schema=$root/src/ledger/effects.sql
+schema=$root/src/application/schema.sql
 # Debian keeps the server's programs off PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
 directory=$(mktemp -d /tmp/claimlock-postgres-XXXXXX)

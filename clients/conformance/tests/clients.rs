@@ -302,7 +302,7 @@ async fn rust_steps(server: &Server) -> Result<(), Failed> {
     // The script has applied today's schema.
     db.batch_execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         .await?;
-    for path in ["tests/compat/v4/schema.sql", "src/ledger/effects.sql"] {
+    for path in ["tests/compat/v4/schema.sql", "src/application/schema.sql"] {
         db.batch_execute(&fs::read_to_string(format!("{CLIENTS}/../{path}"))?)
             .await?;
         rust_v4::run(&format!("http://{}", server.grpc()), &mut db, path).await;

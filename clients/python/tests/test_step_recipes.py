@@ -32,7 +32,7 @@ from claimlock import NOT_FOUND, CallPending, NoEffect, Request, UsageError
 
 from .shared.harness import free_port
 
-SCHEMA = (Path(__file__).parents[3] / "src/ledger/effects.sql").read_text()
+SCHEMA = (Path(__file__).parents[3] / "src/application/schema.sql").read_text()
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     for section in re.split(r"\n###? ", (Path(__file__).parents[1] / "docs/steps.md").read_text())

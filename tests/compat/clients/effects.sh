@@ -15,7 +15,7 @@ copy=$root/target/compat-clients/effects
 rm -rf "$copy"
 mkdir -p "$copy"/{src/ledger,tests}
 cp -R "$source/tests/effects" "$copy/tests"
-cp "$root/src/ledger/effects.sql" "$copy/src/ledger"
+cp "$root/src/application/schema.sql" "$copy/src/ledger/effects.sql"
 ln -s "$source"/{clients,docs,target} "$copy"
 cd "$copy/tests/effects"
 mapfile -t exceptions < <(sed '/^#/d; /^$/d; s/^/--deselect=/' "$root/tests/compat/clients/effects.exceptions")

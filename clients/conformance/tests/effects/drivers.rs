@@ -257,7 +257,7 @@ async fn sqlx_migrate_applies_the_schema() {
     let (directory, pool) = (tempfile::tempdir().unwrap(), sqlx_pool(&f.url));
     // An upgrade is a second migration with the whole schema.
     for name in ["1_claimlock.sql", "2_claimlock.sql"] {
-        let schema = include_str!("../../../../src/ledger/effects.sql");
+        let schema = include_str!("../../../../src/application/schema.sql");
         std::fs::write(directory.path().join(name), schema).unwrap();
         let migrator = sqlx::migrate::Migrator::new(directory.path());
         migrator.await.unwrap().run(&pool).await.unwrap();

@@ -47,7 +47,7 @@ func TestGooseAndCheckout(t *testing.T) {
 	ctx, directory := t.Context(), t.TempDir()
 	migrations := filepath.Join(directory, "migrations")
 	expect(t, os.Mkdir(migrations, 0o700), nil)
-	schema := must(filepath.Abs("../../../../src/ledger/effects.sql"))
+	schema := must(filepath.Abs("../../../../src/application/schema.sql"))
 	shell := exec.Command("sh", "-ec", `claimlock() { cat "$0"; }`+"\n"+examples("sh")[0], schema)
 	shell.Dir = directory
 	must(shell.Output())

@@ -1,4 +1,4 @@
-//! `call_once`. `tests/effects/README.md` specifies its protocol.
+//! `call_once`. `docs/internals/step-protocol.md` specifies its protocol.
 
 use super::late::{LateWrite, WITHDRAW};
 use super::session::Session;

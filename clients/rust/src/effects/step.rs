@@ -1,4 +1,4 @@
-//! `once`, and what it shares with `call_once`. `tests/effects/README.md` specifies their protocol.
+//! `once`, and what it shares with `call_once`. `docs/internals/step-protocol.md` specifies their protocol.
 
 use super::executor::{SCHEMA_VERSION, classify, log_notices, millis, millis_or};
 use super::progress::Use;

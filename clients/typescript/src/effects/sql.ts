@@ -1,4 +1,4 @@
-/** The statements and errors of the protocol in tests/effects/README.md. */
+/** The statements and errors of the protocol in docs/internals/step-protocol.md. */
 import { ClaimlockError } from "../errors.js";
 import { toWire } from "../util/time.js";
 import { diagnosticsOf } from "./diagnostics.js";

@@ -235,7 +235,7 @@ test("recording a result outlasts both limits", async (t) => {
 });
 
 const tenant = new AsyncLocalStorage<string>();
-const schema = await readFile(`${PACKAGE}/../../src/ledger/effects.sql`, "utf8");
+const schema = await readFile(`${PACKAGE}/../../src/application/schema.sql`, "utf8");
 for (const name of ["a", "b"]) {
   await pool.query(`CREATE SCHEMA ${name}; SET LOCAL search_path = ${name}; ${schema}`);
 }

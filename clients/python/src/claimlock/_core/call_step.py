@@ -1,4 +1,4 @@
-"""The client's side of ``call_once``, as specified in ``tests/effects/README.md``."""
+"""The client's side of ``call_once``, as specified in ``docs/internals/step-protocol.md``."""
 
 from __future__ import annotations
 

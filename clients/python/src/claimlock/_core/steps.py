@@ -1,4 +1,4 @@
-"""The client's side of ``once`` and ``fence``, as specified in ``tests/effects/README.md``.
+"""The client's side of ``once`` and ``fence``, as specified in ``docs/internals/step-protocol.md``.
 
 These coroutines run on the caller's thread or loop. With a blocking driver they never suspend, so ``block`` runs them.
 """

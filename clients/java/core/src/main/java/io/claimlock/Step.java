@@ -8,7 +8,7 @@ import com.google.gson.JsonObject;
 import io.claimlock.StepCodec.Stored;
 import java.time.Duration;
 
-/** One use of {@code once} or {@code callOnce}. tests/effects/README.md specifies the protocol. */
+/** One use of {@code once} or {@code callOnce}. docs/internals/step-protocol.md specifies the protocol. */
 abstract class Step<T> {
   final String name;
   final Claim claim;

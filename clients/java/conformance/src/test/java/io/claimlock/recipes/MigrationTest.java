@@ -25,7 +25,7 @@ import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
 /** The recipes of "Migration tools". */
 @Timeout(120)
 class MigrationTest {
-  private static final Path SCHEMA = Servers.ROOT.resolve("src/ledger/effects.sql");
+  private static final Path SCHEMA = Servers.ROOT.resolve("src/application/schema.sql");
 
   private final DataSource database = new DriverManagerDataSource(Servers.createDatabase());
   private final JdbcTemplate jdbc = new JdbcTemplate(database);

@@ -1,8 +1,9 @@
--- Claimlock's application schema, version 2, for once, call_once and fence. Requires PostgreSQL 13 or newer.
+-- Claimlock's application schema, version 2, for steps, resumable functions and fence. Requires PostgreSQL 13 or newer.
 -- It is one statement, is safe to apply again, upgrades an older version in use, and never replaces a newer one.
 DO $schema$
 DECLARE
   is_new boolean;
+  adds_resumables boolean;
 BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('claimlock_schema'));
 IF to_regproc('claimlock_schema_version') IS NOT NULL THEN
@@ -61,6 +62,24 @@ IF to_regclass('claimlock_fences') IS NULL THEN
   CREATE TABLE claimlock_fences (tenant text, resource text, token bigint NOT NULL, PRIMARY KEY (tenant, resource));
 END IF;
 
+adds_resumables := to_regclass('claimlock_resumables') IS NULL;
+IF adds_resumables THEN
+  -- One row for each resumable function that has no result. Other steps never use it, so they need no privilege on it.
+  CREATE TABLE claimlock_resumables (
+    id text COLLATE "C" PRIMARY KEY,    -- the reference of 'resumable:NAME'
+    claim text COLLATE "C" NOT NULL,
+    name text NOT NULL,
+    step jsonb NOT NULL,                -- the arguments of claimlock_open, which a resumer uses in place of a claim
+    input text NOT NULL,                -- JSON
+    steps text[] NOT NULL DEFAULT '{}', -- the names of the steps that were reached
+    tries int NOT NULL DEFAULT 0,       -- by resumers
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    due_at timestamptz,                 -- NULL once resumers have given up
+    give_up_at timestamptz NOT NULL
+  );
+  CREATE INDEX claimlock_resumables_due ON claimlock_resumables (name, due_at);
+END IF;
+
 -- An index on "result IS NULL" would cost once its heap-only update, so pending calls are indexed by a column of their own.
 CREATE OR REPLACE FUNCTION claimlock_index_pending() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -78,7 +97,8 @@ BEGIN
     PERFORM claimlock_raise('CL013', 'this client needs version ' || (a->>'version') || ' of the Claimlock schema: '
       || 'apply the output of a newer `claimlock schema`');
   END IF;
-  IF timeout = '0' OR a->>'idle_timeout_ms' IS NOT NULL THEN
+  -- A day is the default of some hosted databases. Only resumable functions override it, because released programs may rely on it.
+  IF timeout = '0' OR a->>'idle_timeout_ms' IS NOT NULL OR (a->>'resumable' IS NOT NULL AND timeout::interval >= '1 day') THEN
     timeout := coalesce(a->>'idle_timeout_ms', greatest(2 * (a->'lease_ms')::int, 60000)::text);
     timeout := set_config('idle_in_transaction_session_timeout', timeout, true);
   END IF;
@@ -91,9 +111,9 @@ AS $$ SELECT request <> s->>'request' OR issuer <> s->>'issuer' $$;
 -- Inserts a step's row, unless it exists or any step of the claim belongs to a different request.
 CREATE OR REPLACE FUNCTION claimlock_insert(s jsonb, first_try int) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, tries, started_by, used_by)
+  INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, tries, started_by, used_by, resumable)
   SELECT s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer', first_try,
-    coalesce(s->>'invocation', s->>'attempt'), s->>'attempt'
+    coalesce(s->>'invocation', s->>'attempt'), s->>'attempt', s->>'resumable'
   WHERE NOT EXISTS (SELECT FROM claimlock_effects WHERE claim = s->>'claim' AND claimlock_differs(request, issuer, s))
   ON CONFLICT DO NOTHING;
   RETURN FOUND;
@@ -120,7 +140,8 @@ BEGIN
   ELSIF e.result IS NULL AND NOT is_call THEN
     PERFORM claimlock_raise('CL011', 'step "' || e.name || '" was committed without a result while its trigger was disabled');
   END IF;
-  UPDATE claimlock_effects SET used_by = s->>'attempt', at = CASE WHEN result IS NULL THEN at ELSE clock_timestamp() END
+  UPDATE claimlock_effects SET used_by = s->>'attempt', resumable = coalesce(s->>'resumable', resumable),
+    at = CASE WHEN result IS NULL THEN at ELSE clock_timestamp() END
   WHERE claim = e.claim AND id = e.id;
   RETURN e;
 END $$;
@@ -149,7 +170,13 @@ DECLARE
   s jsonb := claimlock_enter(step);
   e record;
 BEGIN
+  IF s->>'resumable' IS NOT NULL THEN
+    PERFORM claimlock_reach(s);
+  END IF;
   IF claimlock_insert(s, 0) THEN
+    IF s->>'resumable' IS NOT NULL THEN
+      PERFORM claimlock_admit(s);
+    END IF;
     RETURN '{"action": "run"}';
   END IF;
   e := claimlock_existing(s, false, false);
@@ -194,7 +221,13 @@ BEGIN
   IF current_setting('synchronous_commit') = 'off' THEN
     SET LOCAL synchronous_commit = on;
   END IF;
+  IF s->>'resumable' IS NOT NULL THEN
+    PERFORM claimlock_reach(s);
+  END IF;
   IF claimlock_insert(s, 1) THEN
+    IF s->>'resumable' IS NOT NULL THEN
+      PERFORM claimlock_admit(s);
+    END IF;
     RETURN '{"action": "run", "tries": 1}';
   END IF;
   e := claimlock_existing(s, true, not_found <> '0');
@@ -208,8 +241,12 @@ BEGIN
   END IF;
   may_rerun := (e.at < clock_timestamp() - rerun_after_ms * interval '1 ms') IS TRUE;
   IF e.unsent OR (may_rerun AND e.tries = not_found::int) THEN
+    IF s->>'resumable' IS NOT NULL THEN
+      PERFORM claimlock_admit(s);
+    END IF;
     UPDATE claimlock_effects
-    SET tries = tries + 1, unsent = false, started_by = coalesce(s->>'invocation', s->>'attempt'), at = clock_timestamp()
+    SET tries = tries + 1, unsent = false, started_by = coalesce(s->>'invocation', s->>'attempt'), at = clock_timestamp(),
+      presumed_unsent = presumed_unsent OR NOT unsent
     WHERE claim = e.claim AND id = e.id;
     RETURN json_build_object('action', 'run', 'tries', e.tries + 1);
   END IF;
@@ -286,6 +323,225 @@ BEGIN
   END);
 END $$;
 
+-- Resumable functions. A run is one execution of a function, by its caller or by a resumer.
+-- A function has begun if one of its steps has a result or is pending.
+CREATE OR REPLACE FUNCTION claimlock_has_begun(f claimlock_resumables) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent);
+END $$;
+
+-- Whether a provider may yet report a call of a function that has not begun. The function's input is then still needed.
+CREATE OR REPLACE FUNCTION claimlock_may_begin(f claimlock_resumables) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN f.give_up_at > now()
+    AND EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND presumed_unsent);
+END $$;
+
+CREATE OR REPLACE FUNCTION claimlock_after(ms float8) RETURNS timestamptz LANGUAGE sql
+AS $$ SELECT clock_timestamp() + ms * interval '1 ms' $$;
+
+-- The steps that have returned in a run. A repeated name marks a retried transaction, which also undid the steps after it.
+CREATE OR REPLACE FUNCTION claimlock_done(s jsonb) RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+  done text[] := array(SELECT jsonb_array_elements_text(s->'done'));
+BEGIN
+  RETURN done[1:coalesce(array_position(done, s->>'name') - 1, cardinality(done))];
+END $$;
+
+-- Refuses to build on a step that was rolled back. It takes no lock, so an uncommitted step gives this error and not a timeout.
+CREATE OR REPLACE FUNCTION claimlock_require_committed(s jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  done text[] := claimlock_done(s);
+  step_name text;
+  e record;
+BEGIN
+  FOREACH step_name IN ARRAY done LOOP
+    SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND name = step_name AND result IS NOT NULL;
+    IF NOT FOUND THEN
+      PERFORM claimlock_raise('CL011', 'step "' || step_name || '" is not committed: commit its transaction inside the function, '
+        || 'before the next step. Do not roll it back, and do not ignore SQL errors');
+    -- If another run has committed the step after this one rolled it back, this run holds a result that was never stored.
+    ELSIF step_name = done[cardinality(done)] AND e.tries = 0 AND s->>'attempt' NOT IN (e.started_by, e.used_by) THEN
+      PERFORM claimlock_raise('55P03', 'another run has taken over after step "' || step_name || '", or it was rolled back');
+    END IF;
+  END LOOP;
+END $$;
+
+-- Refuses code that has taken another path, in which a renamed step would happen twice.
+CREATE OR REPLACE FUNCTION claimlock_require_path(f claimlock_resumables, s jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  skipped text := (
+    SELECT min(name) FROM claimlock_effects
+    WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent AND id <> s->>'id' AND name <> ALL (claimlock_done(s))
+  );
+BEGIN
+  IF skipped IS NOT NULL THEN
+    PERFORM claimlock_raise('CL011', 'this run of "' || f.name || '" has skipped the recorded step "' || skipped || '": '
+      || 'every run must use the same step names in the same order');
+  END IF;
+END $$;
+
+-- Before each step of a function. The row's lock orders the step with other runs and with operators.
+CREATE OR REPLACE FUNCTION claimlock_reach(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+BEGIN
+  PERFORM claimlock_require_committed(s);
+  UPDATE claimlock_resumables SET steps = array_remove(steps, s->>'name') || (s->>'name'),
+    due_at = CASE WHEN due_at IS NOT NULL THEN greatest(due_at, claimlock_after((step->'delay_ms')::float8)) END
+  WHERE id = s->>'resumable';
+END $$;
+
+-- Before a step of a function starts. An error undoes the statement that would have started it.
+CREATE OR REPLACE FUNCTION claimlock_admit(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE
+  f claimlock_resumables;
+BEGIN
+  -- The name is missing if the row was inserted again after claimlock_reach, which then did not lock it.
+  SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'resumable' AND s->>'name' = ANY (steps) FOR UPDATE;
+  IF NOT FOUND OR EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND id = f.id) THEN
+    PERFORM claimlock_raise('55P03', 'step "' || (s->>'name') || '" cannot start, because its function has ended, '
+      || 'or was opened in another database');
+  ELSIF (s->'is_resumed')::boolean AND cardinality(claimlock_done(s)) = 0 THEN
+    PERFORM claimlock_raise('55P03', 'a resumer never starts the first step, "' || (s->>'name') || '"');
+  END IF;
+  PERFORM claimlock_require_path(f, s);
+END $$;
+
+-- Replaces a function's row with its result, which is stored like that of once.
+CREATE OR REPLACE FUNCTION claimlock_store(s jsonb, value text, value_types text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, result, types, tries, used_by)
+  VALUES (s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer',
+    claimlock_checked(value), nullif(value_types, ''), 0, coalesce(s->>'attempt', 'operator'))
+  ON CONFLICT DO NOTHING;
+  DELETE FROM claimlock_resumables WHERE id = s->>'id';
+END $$;
+
+-- run, before the function. Returns its result, or the first input that was stored.
+CREATE OR REPLACE FUNCTION claimlock_open(step text, value text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
+DECLARE
+  s jsonb := claimlock_enter(step);
+  f claimlock_resumables;
+BEGIN
+  IF octet_length(value) > 65536 THEN
+    PERFORM claimlock_raise('CL011', 'the input has ' || octet_length(value) || ' bytes, and the limit is 65536; pass an ID');
+  END IF;
+  -- The result is read after this insert, which waits for a concurrent claimlock_close.
+  INSERT INTO claimlock_resumables AS r (id, claim, name, step, input, due_at, give_up_at)
+  VALUES (s->>'id', s->>'claim', s->>'function', s - '{attempt,done}'::text[], value::json,
+    claimlock_after((s->'delay_ms')::float8), claimlock_after((s->'give_up_ms')::float8))
+  ON CONFLICT (id) DO UPDATE SET due_at = CASE WHEN r.due_at IS NOT NULL THEN greatest(r.due_at, excluded.due_at) END
+  RETURNING * INTO f;
+  IF claimlock_differs(f.step->>'request', f.step->>'issuer', s)
+    OR EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND claimlock_differs(request, issuer, s)) THEN
+    PERFORM claimlock_raise('CL010', 'the key was used for a different request');
+  ELSIF EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND id = f.id) THEN
+    DELETE FROM claimlock_resumables WHERE id = f.id;
+    RETURN claimlock_replay(s, claimlock_existing(s, false, true));
+  ELSIF f.steps <> '{}' THEN
+    -- An attempt may run the function again after a failure, and so use its names again.
+    UPDATE claimlock_effects SET used_by = '' WHERE claim = f.claim AND name = ANY (f.steps) AND used_by = s->>'attempt';
+  END IF;
+  RETURN json_build_object('action', 'run', 'input', f.input);
+END $$;
+
+-- run and resume, after the function has returned. Returns the first result that was stored.
+CREATE OR REPLACE FUNCTION claimlock_close(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql
+SET lock_timeout = '1s' SET enable_seqscan = off AS $$
+DECLARE
+  s jsonb := step;
+  f claimlock_resumables;
+  e record;
+BEGIN
+  IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    PERFORM claimlock_raise('CL011', 'the function has returned, but its transaction is not committed: commit inside the function, '
+      || 'and call run outside any transaction');
+  END IF;
+  PERFORM claimlock_require_committed(s);
+  SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
+  IF FOUND THEN
+    PERFORM claimlock_require_path(f, s);
+    PERFORM claimlock_store(s, value, value_types);
+  END IF;
+  SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id';
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('55P03', 'the function was discarded, because it had not begun within its delay');
+  END IF;
+  RETURN claimlock_replay(s, e);
+END $$;
+
+-- run, after the function has failed. Returns a result that another run or an operator has stored, or whether it has begun.
+CREATE OR REPLACE FUNCTION claimlock_fail(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
+DECLARE
+  s jsonb := step;
+  f claimlock_resumables;
+  e record;
+BEGIN
+  SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
+  SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id';
+  IF FOUND THEN
+    RETURN claimlock_replay(s, e);
+  ELSIF f.id IS NULL OR claimlock_has_begun(f) THEN
+    RETURN '{"action": "keep"}';
+  ELSIF NOT claimlock_may_begin(f) THEN
+    DELETE FROM claimlock_resumables WHERE id = f.id;
+  END IF;
+  RETURN '{"action": "discard"}';
+END $$;
+
+-- resume: the next function that is due. Its try is counted first, because the input may crash the resumer.
+CREATE OR REPLACE FUNCTION claimlock_take(function_name text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off
+SET enable_bitmapscan = off AS $$
+DECLARE
+  f claimlock_resumables;
+  delay_ms float8;
+BEGIN
+  LOOP
+    SELECT * INTO f FROM claimlock_resumables WHERE name = function_name AND due_at < now()
+    ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
+    delay_ms := (f.step->'delay_ms')::float8;
+    IF NOT FOUND THEN
+      RETURN '{"action": "none"}';
+    ELSIF NOT claimlock_has_begun(f) THEN
+      IF claimlock_may_begin(f) THEN
+        UPDATE claimlock_resumables SET due_at = greatest(now(), claimlock_after(delay_ms)) WHERE id = f.id;
+      ELSE
+        DELETE FROM claimlock_resumables WHERE id = f.id;
+      END IF;
+    ELSIF f.give_up_at <= now() THEN
+      UPDATE claimlock_resumables SET due_at = NULL WHERE id = f.id;
+    ELSE
+      UPDATE claimlock_resumables
+      SET tries = tries + 1, due_at = least(give_up_at, claimlock_after(least(delay_ms * 2 ^ least(tries + 1, 60), 1e12)))
+      WHERE id = f.id;
+      -- A resumer may replay steps after the claim's retention, so it gets no warning about that.
+      RETURN json_build_object('action', 'run', 'input', f.input,
+        'step', f.step - 'retention_ms' || jsonb_build_object('attempt', gen_random_uuid(), 'is_resumed', true));
+    END IF;
+  END LOOP;
+END $$;
+
+-- For operators: ends a function with a JSON result, so that no further step starts. NULL restarts its schedule instead.
+-- Returns the results of the steps that have begun, which may be more than the operator has seen. A pending call's is null.
+CREATE OR REPLACE FUNCTION claimlock_settle(id text, result text) RETURNS json LANGUAGE plpgsql AS $$
+#variable_conflict use_variable
+DECLARE
+  f claimlock_resumables;
+BEGIN
+  UPDATE claimlock_resumables AS r SET tries = 0, due_at = now(), give_up_at = claimlock_after((step->'give_up_ms')::float8)
+  WHERE r.id = id RETURNING * INTO f;
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('CL011', concat('function ', id, ' is not unfinished; read claimlock_unfinished again'));
+  ELSIF result IS NOT NULL THEN
+    PERFORM claimlock_store(f.step, result, '');
+  END IF;
+  RETURN (
+    SELECT coalesce(json_object_agg(name, e.result::json ORDER BY created_at), '{}') FROM claimlock_effects AS e
+    WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent
+  );
+END $$;
+
 -- fence. The error also aborts the transaction of a caller that catches it.
 CREATE OR REPLACE FUNCTION claimlock_fence(holder text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
 DECLARE
@@ -306,7 +562,8 @@ BEGIN
   IF json_typeof(result::json) = 'null' THEN
     PERFORM claimlock_raise('22023', 'pass NULL without quotes to allow another try, or a result other than null');
   END IF;
-  UPDATE claimlock_effects AS e SET result = claimlock_checked(result), unsent = result IS NULL, at = clock_timestamp()
+  UPDATE claimlock_effects AS e SET result = claimlock_checked(result), unsent = result IS NULL, at = clock_timestamp(),
+    presumed_unsent = e.presumed_unsent OR result IS NULL
   WHERE e.id = id AND e.tries = tries AND e.tries > 0 AND e.result IS NULL;
   IF NOT FOUND THEN
     PERFORM claimlock_raise('CL011', concat('try ', tries, ' of call ', id, ' is not pending; read claimlock_pending again'));
@@ -323,7 +580,7 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- For operators: deletes the steps of claims that have no pending call and were not used within age.
+-- For operators: deletes the steps of claims that have no pending call or unfinished function, and were not used within age.
 -- Returns the number of deleted rows. Call it again, in a new transaction, until that is 0.
 -- The settings keep the planner from reading the whole table for each batch.
 CREATE OR REPLACE FUNCTION claimlock_sweep(age interval DEFAULT '35 days', batch int DEFAULT 10000) RETURNS bigint
@@ -340,7 +597,8 @@ BEGIN
   WITH locked AS (
     SELECT claim FROM claimlock_effects WHERE at < cutoff AND claim IN (
       SELECT claim FROM claimlock_effects AS e WHERE at < cutoff AND NOT EXISTS (
-        SELECT FROM claimlock_effects WHERE claim = e.claim AND (at >= cutoff OR (result IS NULL AND NOT unsent))
+        SELECT FROM claimlock_effects AS s WHERE claim = e.claim AND (at >= cutoff OR (NOT unsent AND (result IS NULL
+          OR (resumable IS NOT NULL AND NOT EXISTS (SELECT FROM claimlock_effects WHERE claim = s.claim AND id = s.resumable)))))
       ) ORDER BY at LIMIT batch
     ) FOR UPDATE SKIP LOCKED
   )
@@ -423,6 +681,13 @@ BEGIN
 END;
 END IF;
 
+IF adds_resumables THEN
+  -- resumable: the ID of the step's function. The sweep reads this, because its roles may lack access to claimlock_resumables.
+  -- presumed_unsent: an operator or rerun_after has ruled out a try, which its worker never confirmed.
+  ALTER TABLE claimlock_effects ADD COLUMN IF NOT EXISTS resumable text COLLATE "C",
+    ADD COLUMN IF NOT EXISTS presumed_unsent boolean NOT NULL DEFAULT false;
+END IF;
+
 IF NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('claimlock_effects_pending') AND indisvalid) THEN
   RAISE WARNING USING MESSAGE = 'claimlock_pending reads the whole table, which is too large to index during the upgrade. '
     || 'Run outside a transaction: DROP INDEX CONCURRENTLY IF EXISTS claimlock_effects_pending; '
@@ -436,11 +701,23 @@ CREATE OR REPLACE VIEW claimlock_pending AS
   FROM (SELECT id, scope, key, name, tries, at FROM claimlock_effects
     WHERE index_as = 'pending' AND tries > 0 AND result IS NULL AND NOT unsent) AS pending;
 
+-- Resumable functions that have begun and have no result, including those still running. The join makes it read-only.
+CREATE OR REPLACE VIEW claimlock_unfinished AS
+  SELECT id, name, step->>'scope' AS scope, step->>'key' AS key, done, pending, tries, due_at, clock_timestamp() - created_at AS age
+  FROM claimlock_resumables AS f, LATERAL (
+    SELECT coalesce(json_object_agg(name, result::json ORDER BY created_at) FILTER (WHERE result IS NOT NULL), '{}') AS done,
+      min(id) FILTER (WHERE result IS NULL) AS pending
+    FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent HAVING count(*) > 0
+  ) AS begun;
+
 -- Supabase grants every new object to the roles of its public HTTP API. An existing installation may rely on such a grant.
 DECLARE
   relations text := 'claimlock_effects, claimlock_fences, claimlock_pending';
   roles text := (SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles WHERE rolname IN ('anon', 'authenticated'));
 BEGIN
+  IF adds_resumables AND roles IS NOT NULL THEN
+    EXECUTE 'REVOKE ALL ON claimlock_resumables, claimlock_unfinished FROM ' || roles;
+  END IF;
   IF is_new AND roles IS NOT NULL THEN
     EXECUTE 'REVOKE ALL ON ' || relations || ' FROM ' || roles;
     EXECUTE (
