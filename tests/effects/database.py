@@ -25,6 +25,19 @@ SELECT encode(sha256(n::text::bytea), 'hex'), md5(name || n), 'anna', md5(n::tex
   now() - interval '70 days' * (1 - n::float8 / total) - interval '1 minute'
 FROM (SELECT %s::int AS total) AS size, generate_series(1, total) AS n, unnest(ARRAY['charge', 'order']) AS name
 """
+# As many resumable functions as the parameter says, which have charged and are due.
+DUE = """
+WITH claims AS (SELECT md5(n::text) AS claim FROM generate_series(1, %s) AS n), charges AS (
+  INSERT INTO claimlock_effects (claim, id, scope, key, name, request, result, tries, used_by)
+  SELECT claim, md5(claim), '', claim, 'charge', '', '1', 1, '' FROM claims
+)
+INSERT INTO claimlock_resumables (id, claim, name, step, input, steps, due_at, give_up_at)
+SELECT claim, claim, 'checkout', '{"delay_ms": 60000}', '{}', '{charge}', now() - interval '1 hour' * random(), 'infinity'
+FROM claims
+"""
+# The clients' statements, and their numbers of parameters.
+STATEMENTS = {"intend": 2, "confirm": 2, "unsent": 2, "withdraw": 1, "record": 4, "begin": 1, "finish": 3}
+RUN_STATEMENTS = {"open": 2, "close": 3, "fail": 1}
 _ENCRYPTION_REQUESTS = {bytes.fromhex("0000000804d2162f"), bytes.fromhex("0000000804d21630")}
 
 
@@ -78,6 +91,23 @@ def fails(sqlstate, message=None):
     with pytest.raises(psycopg.Error, match=message) as raised:
         yield
     assert raised.value.sqlstate == sqlstate
+
+
+def instrumented(name):
+    """The function first announces itself to the proxy, and then waits while a test holds its advisory lock."""
+    count = (STATEMENTS | RUN_STATEMENTS)[name]
+    parameters = ", ".join(f"${number}" for number in range(1, count + 1))
+    return f"""
+    ALTER FUNCTION claimlock_{name} RENAME TO real_{name};
+    CREATE FUNCTION claimlock_{name}({", ".join(["text"] * count)}) RETURNS text LANGUAGE plpgsql AS $$
+    DECLARE
+      point text := '{name} ' || ($1::json->>'key');
+    BEGIN
+      RAISE NOTICE USING MESSAGE = point;
+      PERFORM pg_advisory_xact_lock_shared(hashtext(point));
+      RETURN real_{name}({parameters});
+    END $$
+    """
 
 
 class LossyProxy(socketserver.ThreadingTCPServer):

@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 from collections import defaultdict
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -34,6 +35,9 @@ class Provider(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.charges = defaultdict(list)
+        self.mails = defaultdict(list)
+        # A resumer's PROVIDER_URL ends in /resumer.
+        self.charged_by_resumers = []
         self.visits = defaultdict(list)
         self._faults = {}
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -44,19 +48,29 @@ class Provider(ThreadingHTTPServer):
     def fail(self, key, point, status):
         self._faults[key, point] = lambda: status
 
+    def delay(self, key, point, seconds):
+        self._faults[key, point] = lambda: time.sleep(seconds)
+
     def _visit(self, key, point):
         self.visits[key].append(point)
         return self._faults.pop((key, point), lambda: None)()
 
     def respond(self, path, key, reference=""):
-        if status := self._visit(key, "sending" if path == "charge" else path):
+        sender, _, path = path.rpartition("/")
+        if status := self._visit(key, {"charge": "sending", "mail": "mailing"}.get(path, path)):
             return status, {}
         if path == "charge":
             charge = {"id": uuid4().hex, "reference": reference, "note": '27" thé \\n'}
             self.charges[key].append(charge)
+            if sender == "resumer":
+                self.charged_by_resumers.append(key)
             return self._visit(key, "charged") or 200, charge
-        if path == "find":
-            return next(((200, each) for each in self.charges[key] if each["reference"] == reference), (404, {}))
+        if path == "mail":
+            self.mails[key].append(mail := {"id": uuid4().hex, "reference": reference})
+            return self._visit(key, "mailed") or 200, mail
+        if path in ("find", "inbox"):
+            sent = (self.charges if path == "find" else self.mails)[key]
+            return next(((200, each) for each in sent if each["reference"] == reference), (404, {}))
         return 200, {}
 
 

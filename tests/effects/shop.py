@@ -10,13 +10,14 @@ from pathlib import Path
 import httpx
 import psycopg
 from claimlock.testing import find_binary, start_claimlock
-from harness import free_port, until  # noqa: F401
+from harness import free_port, until
 from provider import Provider
 
 ROOT = Path(__file__).parents[2]
 LEASE = 2
 BODY = '{"cents": 4200, "item": "tea"}'
 CHECKOUT = "send:claimed,call:charge,send:recorded,once:order,send:committed"
+WITH_RECEIPT = CHECKOUT + ",mail:receipt,send:returned"
 UNPROTECTED = "send:claimed,send:charge,send:recorded,insert:,send:committed"
 # CHECKOUT_ROOT selects the services of a released version.
 SOURCE = Path(os.environ.get("CHECKOUT_ROOT", ROOT))
@@ -27,14 +28,18 @@ SERVICES = {
     "java": [SOURCE / "clients/java/conformance/run.sh", "Checkout"],
     "rust": [os.environ.get("RUST_CHECKOUT", ROOT / "target/debug/claimlock-rust-checkout")],
 }
+MAKE_DUE = """
+UPDATE claimlock_resumables SET due_at = now()
+WHERE id IN (SELECT id FROM claimlock_resumables WHERE step->>'key' = ANY (%s) FOR UPDATE SKIP LOCKED)
+"""
 HTTP = httpx.Client(timeout=60, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
 
 
 class Worker:
-    def __init__(self, language, environment):
-        self.process = subprocess.Popen(SERVICES[language], env=environment, stdout=subprocess.PIPE, text=True)
+    def __init__(self, command, environment):
+        self.process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
         line = self.process.stdout.readline()
-        assert line.startswith("listening on"), f"{language} did not start: {line}"
+        assert line.startswith("listening on"), f"{command} did not start: {line}"
         self.url = line.split()[-1]
         threading.Thread(target=self._forward_output, daemon=True).start()
 
@@ -52,6 +57,12 @@ class Worker:
     def retry(self, key, *arguments, **options):
         """Retries for as long as the response says to."""
         return until(lambda: self.post(key, *arguments, **options), lambda reply: "Retry-After" not in reply.headers)
+
+    def resume(self):
+        """Returns the counts, or None if the connection or the database fails."""
+        with suppress(httpx.NetworkError, httpx.RemoteProtocolError):
+            reply = HTTP.post(self.url + "/resume")
+            return reply.json() if reply.is_success else None
 
     def kill(self):
         self.process.kill()
@@ -90,16 +101,33 @@ class Shop(ExitStack):
         url = f"unix://{self._directory}/redis.sock"
         return self.enter_context(start_claimlock(flags=["--redis-url", url, *flags]))
 
-    def start_worker(self, language, **variables):
+    def start_worker(self, language, command=None, **variables):
         defaults = {
             "CLAIMLOCK_ENDPOINT": self.server.endpoint,
             "DATABASE_URL": self.database_url,
             "PROVIDER_URL": self.provider.url,
+            # Most tests choose when a function is due.
+            "RESUME_DELAY_MS": "3600000",
             "PYTHONPATH": str(SOURCE / "clients/python/src"),
         }
-        worker = Worker(language, os.environ | defaults | variables)
+        worker = Worker(command or SERVICES[language], os.environ | defaults | variables)
         self.callback(worker.kill)
         return worker
+
+    def start_resumer(self, language, **variables):
+        """It cannot reach Claimlock."""
+        own = {"PROVIDER_URL": self.provider.url + "/resumer", "CLAIMLOCK_ENDPOINT": f"http://127.0.0.1:{free_port()}"}
+        return self.start_worker(language, **own | variables)
+
+    def make_due(self, *keys):
+        self.db.execute(MAKE_DUE, [list(keys)])
+
+    def resume(self, resumer, *keys):
+        self.make_due(*keys)
+        return resumer.resume()
+
+    def unfinished(self, *keys):
+        return set(self.column("SELECT key FROM claimlock_unfinished WHERE key = ANY (%s)", list(keys)))
 
     def cli(self, *arguments):
         command = [find_binary(), *arguments, "--endpoint", self.server.endpoint]
@@ -121,7 +149,7 @@ class Shop(ExitStack):
 
     def effects(self, key):
         """What really happened, in the form of a checkout's response."""
-        return self.provider.charges[key] + self.orders(key)
+        return self.provider.charges[key] + self.orders(key) + self.provider.mails[key]
 
     def counts(self, key):
         return len(self.provider.charges[key]), len(self.orders(key))

@@ -6,28 +6,11 @@ from contextlib import contextmanager
 
 import psycopg
 import pytest
-from database import ORDERS, SCHEMA, SCHEMA_1, LossyProxy
+from database import ORDERS, SCHEMA, SCHEMA_1, STATEMENTS, LossyProxy, instrumented
 from shop import ROOT, SERVICES, SOURCE, until
 
-STATEMENTS = {"intend": 2, "confirm": 2, "unsent": 2, "withdraw": 1, "record": 4, "begin": 1, "finish": 3}
 STARVATION_TIMEOUT = 0.5
 POOL_SIZE = 3
-
-
-def instrumented(name):
-    """The function first announces itself to the proxy, and then waits while a test holds its advisory lock."""
-    parameters = ", ".join(f"${number}" for number in range(1, STATEMENTS[name] + 1))
-    return f"""
-    ALTER FUNCTION claimlock_{name} RENAME TO real_{name};
-    CREATE FUNCTION claimlock_{name}({", ".join(["text"] * STATEMENTS[name])}) RETURNS text LANGUAGE plpgsql AS $$
-    DECLARE
-      point text := '{name} ' || ($1::json->>'key');
-    BEGIN
-      RAISE NOTICE USING MESSAGE = point;
-      PERFORM pg_advisory_xact_lock_shared(hashtext(point));
-      RETURN real_{name}({parameters});
-    END $$
-    """
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Random faults in all languages at once. KILLS sets the length of the run."""
+"""Random faults in all languages at once. KILLS sets the length of each run."""
 
 import os
 import random
@@ -10,7 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from shop import CHECKOUT, LEASE, SERVICES, UNPROTECTED
+from database import ORDERS, RUN_STATEMENTS, SCHEMA, STATEMENTS, LossyProxy, instrumented
+from shop import CHECKOUT, LEASE, SERVICES, UNPROTECTED, WITH_RECEIPT, until
+
+KILLS = int(os.environ.get("KILLS", 1000))
+
+
+@pytest.fixture(scope="module")
+def database_url(postgres):
+    return postgres.create_database(SCHEMA, ORDERS, *map(instrumented, STATEMENTS | RUN_STATEMENTS))
 
 
 class RandomFaults:
@@ -23,18 +31,21 @@ class RandomFaults:
         self.results = defaultdict(list)
         self.done = threading.Event()
 
-    def run(self):
+    def run(self, *other_jobs):
         with ThreadPoolExecutor(32) as threads:
             jobs = [threads.submit(self.disturb, language) for language in SERVICES]
-            jobs += [threads.submit(job) for job in [self.restart_redis] + [self.buy] * 12]
+            jobs += [threads.submit(job) for job in [self.restart_redis, *other_jobs] + [self.buy] * 12]
             for job in jobs:
                 job.add_done_callback(lambda _: self.done.set())
             for job in jobs:
                 job.result()
 
+    def start_worker(self, language):
+        return self.shop.start_worker(language)
+
     def disturb(self, language):
-        while self.kills.total() < self.target and not self.done.is_set():
-            worker = self.shop.start_worker(language)
+        while (self.kills.total() < self.target or len(self.kills) < len(SERVICES)) and not self.done.is_set():
+            worker = self.start_worker(language)
             worker.post(uuid4().hex)
             self.workers[language] = worker
             time.sleep(random.uniform(0.2, 1.5))
@@ -85,10 +96,100 @@ class RandomFaults:
             results.append(worker.retry(key, self.steps).json())
 
 
+class AbandonedCheckouts(RandomFaults):
+    """Customers never retry. The database also crashes, loses replies and runs out of pooled connections."""
+
+    def __init__(self, shop, postgres, proxy, kills):
+        super().__init__(shop, WITH_RECEIPT, kills)
+        self.postgres, self.proxy = postgres, proxy
+        self.variables = {"DATABASE_URL": proxy.url, "POOL_SIZE": "3", "STARVATION_TIMEOUT_MS": "500"}
+
+    def start_worker(self, language):
+        return self.shop.start_worker(language, RESUME_DELAY_MS="500", **self.variables)
+
+    def buy(self):
+        while not self.done.wait(random.uniform(0, 0.6)):
+            if not (workers := list(self.workers.values())):
+                continue
+            key, options = uuid4().hex, {}
+            self.results[key] = []
+            [fault] = random.choices(["none", "lost replies", "cancellations", "full pools"], [16, 2, 1, 1])
+            self.others[fault] += 1
+            worker = self.requests[threading.get_ident()] = random.choice(workers)
+            if fault == "lost replies":
+                statement = random.choice(["open", "intend", "confirm", "record", "begin", "finish", "close"])
+                self.proxy.faults[f"{statement} {key}"] = random.choice(["reply", "commit", "request"])
+            elif fault == "cancellations":
+                self.shop.provider.delay(key, "cancel", random.uniform(0, 0.3))
+                options["cancel"] = 1
+            elif fault == "full pools":
+                for holder in (uuid4().hex for _ in range(3)):
+                    self.shop.provider.delay(holder, "held", 1)
+                    threading.Timer(random.uniform(0, 0.1), worker.post, [holder, "hold:,send:held"]).start()
+            worker.post(key, self.steps, runs=1, **options)
+            del self.requests[threading.get_ident()]
+
+    def restart_database(self):
+        while not self.done.wait(random.uniform(5, 40)):
+            self.postgres.command("crash")
+            time.sleep(0.5)
+            self.postgres.command("start")
+            self.others["database crashes"] += 1
+
+    def resume(self):
+        """Each resumer is in a random language, and is killed after a few seconds."""
+        while not self.done.is_set():
+            resumer = self.shop.start_resumer(random.choice(list(SERVICES)), **self.variables)
+            threading.Timer(random.uniform(1, 6), resumer.process.kill).start()
+            while resumer.process.poll() is None:
+                self.others["resumed"] += (resumer.resume() or {}).get("finished", 0)
+                time.sleep(0.2)
+            self.others["resumers killed"] += 1
+
+    def settle(self):
+        """Resumes until only the calls that the provider lacks are left."""
+        resumer = self.shop.start_resumer("go")
+
+        def resume():
+            self.shop.resume(resumer, *self.results)
+            return self.shop.unfinished(*self.results) - self.unsent()
+
+        until(resume, lambda unfinished: not unfinished)
+
+    def unsent(self):
+        pending = self.shop.db.execute(
+            "SELECT key, name FROM claimlock_pending WHERE key = ANY (%s)", [list(self.results)]
+        )
+        sent = {"charge": self.shop.provider.charges, "receipt": self.shop.provider.mails}
+        return {key for key, name in pending if not sent[name][key]}
+
+
+@pytest.mark.parametrize("resumers", [2, 0], ids=["resumed", "control"])
+def test_nobody_retries(shop, postgres, database_url, resumers, capsys):
+    with LossyProxy(database_url) as proxy:
+        faults = AbandonedCheckouts(shop, postgres, proxy, KILLS if resumers else 100)
+        faults.run(faults.restart_database, *[faults.resume] * resumers)
+    shop.connect()
+    if resumers:
+        faults.settle()
+    counts = {key: (*shop.counts(key), len(shop.provider.mails[key])) for key in faults.results}
+    duplicated = [key for key in counts if max(counts[key]) > 1]
+    lost = [key for key in counts if counts[key][0] != counts[key][1]]
+    charged, listed = [key for key in counts if counts[key][0]], shop.unfinished(*counts)
+    with capsys.disabled():
+        print(
+            f"\n{len(counts)} checkouts, {len(charged)} charged, {len(duplicated)} duplicated, {len(lost)} without an order"
+        )
+        print(f"{len(faults.unsent())} calls for an operator; kills: {dict(faults.kills)}; {dict(faults.others)}")
+    assert charged
+    assert (duplicated, shop.provider.charged_by_resumers) == ([], [])
+    assert [key for key in charged if counts[key] != (1, 1, 1) and key not in listed] == []
+    assert lost == [] if resumers else lost
+
+
 @pytest.mark.parametrize("steps", [CHECKOUT, UNPROTECTED], ids=["protected", "control"])
 def test_random_kills(shop, steps, capsys):
-    kills = int(os.environ.get("KILLS", 1000))
-    faults = RandomFaults(shop, steps, kills if steps == CHECKOUT else 100)
+    faults = RandomFaults(shop, steps, KILLS if steps == CHECKOUT else 100)
     faults.run()
     faults.settle()
     results = faults.results

@@ -8,7 +8,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
-from shop import CHECKOUT, SERVICES, free_port, until
+from shop import CHECKOUT, SERVICES, WITH_RECEIPT, free_port, until
 
 
 def test_takeover_with_other_settings(shop, key, tmp_path):
@@ -26,6 +26,17 @@ def test_takeover_with_other_settings(shop, key, tmp_path):
         reply = second.retry(order, body='{"item":"tea","cents":4200}')
         assert shop.counts(order) == (1, 1)
         assert failed.json() == reply.json() == shop.effects(order)
+
+
+def test_languages_resume_each_other(shop, key):
+    workers = [shop.start_worker(language) for language in SERVICES]
+    for index, (caller, resumer) in enumerate(itertools.permutations(workers, 2)):
+        order = f"{key}-{index}"
+        shop.provider.fail(order, "committed", 500)
+        assert caller.post(order, WITH_RECEIPT, runs=1).status_code == 409
+        assert shop.resume(resumer, order) == {"finished": 1, "failed": 0}
+        assert caller.retry(order, WITH_RECEIPT, runs=1).json() == shop.effects(order)
+        assert len(shop.effects(order)) == 3
 
 
 def test_pgbouncer_in_transaction_mode(shop, key, tmp_path):
@@ -47,6 +58,11 @@ def test_pgbouncer_in_transaction_mode(shop, key, tmp_path):
         worker.post(order, status=500)
         assert worker.post(order, f"{CHECKOUT},fence:{order}").json() == shop.effects(order)
         assert shop.counts(order) == (1, 2)
+        shop.provider.fail("resumed-" + order, "charged", 500)
+        assert worker.post("resumed-" + order, runs=1).status_code == 409
+        shop.resume(worker, "resumed-" + order)
 
+    orders = [f"{key}-{index}" for index in range(24)]
     with ThreadPoolExecutor(8) as threads:
-        list(threads.map(check, [f"{key}-{index}" for index in range(24)]))
+        list(threads.map(check, orders))
+    assert {shop.counts("resumed-" + order) for order in orders} == {(1, 1)}

@@ -189,24 +189,28 @@ fn across_languages() -> Vec<Trial> {
 
 /// The tests in `tests/effects`.
 fn checkout() -> Vec<Trial> {
-    let pytest = |group: &str, subject: &'static str, language: &'static str| {
+    let pytest = |group: &str, subject: &'static str, selection: &'static str| {
         Trial::test(format!("{group}::checkout_{subject}"), move || {
             let file = format!("test_{subject}.py");
             run(command(PYTHON, "../tests/effects")
-                .args(["-m", "pytest", &file, "-k", language])
+                .args(["-m", "pytest", &file, "-k", selection])
+                .env("KILLS", "15")
                 .env("RUST_CHECKOUT", sibling_binary("claimlock-rust-checkout")?))
         })
     };
     let mut tests = vec![
         pytest("python", "schema", ""),
+        pytest("python", "resumable_schema", ""),
         pytest("python", "upgrade", ""),
+        pytest("python", "rolling_deployment", ""),
         pytest("python", "hosting", ""),
         pytest("python", "manual", ""),
         pytest("languages", "takeover", ""),
+        pytest("languages", "kills", "resumed"),
     ];
     for language in ["rust", "typescript", "python", "go", "java"] {
         let group = format!("conformance::{language}");
-        let subjects = ["clients", "database_faults", "released_rows"];
+        let subjects = ["clients", "resumable", "database_faults", "released_rows"];
         tests.extend(subjects.map(|subject| pytest(&group, subject, language)));
     }
     tests

@@ -23,6 +23,6 @@ PYTHONPATH=$source/clients/python/src "${pytest[@]}" --rootdir . "${exceptions[@
 
 cd "$root/tests/effects"
 export CHECKOUT_ROOT=$source
-"${pytest[@]}" test_upgrade.py
+"${pytest[@]}" test_upgrade.py test_rolling_deployment.py
 # The control for today's clients: the released ones must strand calls.
 "${pytest[@]}" test_database_faults.py -k released

@@ -1,0 +1,310 @@
+"""The rules of resumable functions that no client changes."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import pytest
+from database import DUE, SCHEMA, SCHEMA_1, fails
+from shop import until
+
+HOUR = 3_600_000
+
+
+class Run:
+    """What a client does for one run."""
+
+    def __init__(self, db, step):
+        self.db, self.step, self.done = db, step, []
+
+    def own(self, name):
+        return self.step | {
+            "id": self.step["claim"] + name,
+            "name": name,
+            "resumable": self.step["id"],
+            "done": self.done,
+        }
+
+    def once(self, name):
+        reply = self.db.once(self.own(name))
+        self.done = list(dict.fromkeys([*self.done, name]))
+        return reply["action"]
+
+    def intend(self, name, not_found=0, **changes):
+        return self.db.call("intend", self.own(name) | changes, not_found)["action"]
+
+    def close(self, result="1"):
+        return self.db.call("close", self.step | {"done": self.done}, result, "")["result"]
+
+    def fail(self):
+        return self.db.call("fail", self.step)["action"]
+
+
+@pytest.fixture
+def db(create):
+    return create(SCHEMA)
+
+
+@pytest.fixture
+def other(db):
+    with db.another() as other:
+        yield other
+
+
+@pytest.fixture
+def start(db, step):
+    def start(db=db, input="{}", **changes):
+        own = step("resumable:f", function="f", version=2, delay_ms=HOUR, give_up_ms=72 * HOUR) | changes
+        run = Run(db, own)
+        run.reply = db.call("open", own, input)
+        return run
+
+    return start
+
+
+def take(db):
+    """Returns a run, or None."""
+    db.execute("UPDATE claimlock_resumables SET due_at = now() WHERE due_at IS NOT NULL")
+    reply = json.loads(db.value("SELECT claimlock_take('f')"))
+    return Run(db, reply["step"]) if reply["action"] == "run" else None
+
+
+def rows(db):
+    """The numbers of stored and of listed functions."""
+    return tuple(db.value(f"SELECT count(*) FROM claimlock_{each}") for each in ("resumables", "unfinished"))
+
+
+def test_first_input_and_result_win(db, start):
+    first, second = start(input='"a"'), start(input='"b"')
+    assert second.reply == {"action": "run", "input": '"a"'}
+    assert [first.close("1"), second.close("2"), start().reply["result"]] == ["1"] * 3
+    assert (second.fail(), rows(db)) == ("replay", (0, 0))
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("changes", [{"request": "other"}, {"issuer": "b"}])
+def test_mismatch(start, changes, is_closed):
+    run = start(issuer="a")
+    if is_closed:
+        run.close()
+    with fails("CL010"):
+        start(**changes)
+
+
+def test_input_limit(start):
+    with fails("CL011", "input has 65537 bytes"):
+        start(input=json.dumps("x" * 65535))
+    assert start(input=json.dumps("x" * 65534)).reply["action"] == "run"
+
+
+@pytest.mark.parametrize("end", [Run.fail, lambda run: take(run.db)], ids=["fail", "take"])
+def test_no_step_starts_after_a_discard(db, start, end):
+    run = start()
+    end(run)
+    assert (rows(db), run.fail()) == ((0, 0), "keep")
+    for action in (lambda: run.once("a"), lambda: run.intend("a"), run.close):
+        with fails("55P03"):
+            action()
+
+
+@pytest.mark.parametrize("how", ["unsent", "rerun", "renamed"])
+def test_resumer_never_starts_the_first_step(db, start, how):
+    caller = start()
+    caller.intend("charge")
+    resumer = take(db)
+    assert resumer.intend("charge") == "recover"
+    if how == "unsent":
+        db.call("unsent", caller.own("charge"), 1)
+    db.age(caller.own("charge"))
+    with fails("55P03", "never starts the first step"):
+        resumer.once("order") if how == "renamed" else resumer.intend("charge", 1, rerun_after_ms=HOUR)
+    assert start().intend("charge", 1, rerun_after_ms=HOUR) == "run"
+
+
+@pytest.mark.parametrize("by", ["operator", "rerun_after"])
+def test_input_is_kept_while_a_charge_may_be_reported(db, start, by):
+    slow = start()
+    slow.intend("charge")
+    if by == "operator":
+        db.execute("SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending")
+    db.age(slow.own("charge"))
+    retry = start()
+    retry.intend("charge", 1, rerun_after_ms=HOUR)
+    db.call("unsent", retry.own("charge"), 2)
+    assert (retry.fail(), take(db), rows(db)) == ("discard", None, (1, 0))
+    with db.transaction(force_rollback=True):
+        db.execute("UPDATE claimlock_resumables SET give_up_at = now(), due_at = now() - interval '1 s'")
+        db.execute("SELECT claimlock_take('f')")
+        assert rows(db) == (0, 0)
+    db.call("record", slow.own("charge"), 1, "1", "")
+    assert take(db).intend("charge") == "replay"
+
+
+NEXT = pytest.mark.parametrize(
+    "next", [lambda run: run.once("z"), lambda run: run.intend("z"), Run.close], ids=["once", "call", "close"]
+)
+
+
+@NEXT
+def test_rolled_back_step(db, start, next):
+    run = start()
+    with db.transaction(force_rollback=True):
+        run.once("order")
+    with fails("CL011", '"order" is not committed'):
+        next(run)
+    # The run's result for the step is not the stored one.
+    start().once("order")
+    with fails("55P03", "rolled back"):
+        next(run)
+
+
+@NEXT
+def test_uncommitted_step(db, other, start, next):
+    run = start()
+    with db.transaction():
+        run.once("order")
+        run.db = other
+        with fails("CL011", '"order" is not committed'):
+            next(run)
+
+
+def test_close_in_a_transaction(db, start):
+    run = start()
+    with fails("CL011", "transaction is not committed"), db.transaction():
+        run.once("order")
+        run.close()
+
+
+def test_retried_transaction(db, start):
+    run = start()
+    run.once("first")
+    for is_conflict in (True, False):
+        with db.transaction(force_rollback=is_conflict):
+            assert [run.once("order"), run.once("stock")] == ["run", "run"]
+    assert run.close() == "1"
+
+
+@NEXT
+@pytest.mark.parametrize("recorded", [Run.once, Run.intend])
+def test_skipped_step(start, recorded, next):
+    recorded(start(), "charge")
+    with fails("CL011", 'skipped the recorded step "charge"'):
+        next(start())
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_concurrent_runs_cannot_branch(db, other, start, level):
+    ship, refund = start(), start(other)
+    other.execute(f"SET default_transaction_isolation = '{level}'; SET lock_timeout = 0")
+    # Without the limit, the test does not depend on how soon the first run commits.
+    db.execute("ALTER FUNCTION claimlock_intend RESET lock_timeout")
+    with ThreadPoolExecutor() as threads:
+        with db.transaction():
+            ship.once("ship")
+            refused = threads.submit(refund.intend, "refund")
+            until(lambda: db.value("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        with fails("CL011" if level == "READ COMMITTED" else "40001"):
+            refused.result()
+
+
+def test_two_functions_cannot_share_a_step(start, key):
+    first = start()
+    first.once("order")
+    with fails("CL011", "already used"):
+        start(id=key + "g", function="g", attempt=first.step["attempt"]).once("order")
+
+
+def test_schedule(db, other, start):
+    hours = "SELECT round(extract(epoch FROM due_at - now()) / 3600) FROM claimlock_resumables"
+    run = start()
+    db.execute("UPDATE claimlock_resumables SET due_at = now()")
+    with db.transaction():
+        run.once("a")
+        assert other.value("SELECT claimlock_take('f')::json->>'action'") == "none", "it is locked"
+    assert db.value("SELECT claimlock_take('f')::json->>'action'") == "none", "the step has postponed it"
+    assert [take(db) and db.value(hours) for _ in range(7)] == [2, 4, 8, 16, 32, 64, 72]
+    db.execute("UPDATE claimlock_resumables SET give_up_at = now()")
+    assert take(db) is None
+    start().once("a")
+    assert db.execute("SELECT done, tries, due_at FROM claimlock_unfinished").fetchall() == [({"a": 1}, 7, None)]
+    db.execute("SELECT claimlock_settle(id, NULL) FROM claimlock_unfinished")
+    assert db.value("SELECT claimlock_take('g')::json->>'action'") == "none"
+    assert take(db).once("a") == "replay"
+
+
+def test_settle(db, start):
+    run = start()
+    run.once("order")
+    run.intend("receipt")
+    assert db.value("SELECT pending FROM claimlock_unfinished") == run.own("receipt")["id"]
+    assert db.value("SELECT claimlock_settle(%s, '0')", run.step["id"]) == {"order": 1, "receipt": None}
+    with fails("55P03", "has ended"):
+        run.once("ship")
+    with fails("CL011", "is not unfinished"):
+        db.value("SELECT claimlock_settle(%s, '2')", run.step["id"])
+    assert (start().reply["result"], rows(db)) == ("0", (0, 0))
+
+
+def test_function_that_ends_during_an_open(db, other, start):
+    """Under REPEATABLE READ, the open does not see the result, and stores the function again."""
+    first = start()
+    other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+    first.close("7")
+    second = start(other)
+    other.execute("COMMIT")
+    with fails("55P03", "has ended"):
+        second.once("order")
+    assert (second.close(), rows(db)) == ("7", (0, 0))
+
+
+@pytest.mark.parametrize("first", ["function", "bare step"])
+def test_sweep_keeps_unfinished_functions(db, start, step, first):
+    """The role has only the privileges that schema 1 needed."""
+    role = "sweeper_" + uuid4().hex
+    db.execute(f"CREATE ROLE {role}; GRANT SELECT, UPDATE, DELETE ON claimlock_effects TO {role}")
+
+    def sweep():
+        db.execute("UPDATE claimlock_effects SET at = now() - interval '36 days'")
+        with db.transaction():
+            db.execute(f"SET LOCAL ROLE {role}")
+            return db.value("SELECT claimlock_sweep()")
+
+    if first == "bare step":
+        db.once(step("order"))
+    run = start()
+    run.once("order")
+    assert sweep() == 0
+    run.close()
+    assert sweep() == 2
+
+
+@pytest.mark.parametrize(("own", "effective"), [("1d", "80s"), ("30h", "80s"), ("23h", "23h")])
+def test_idle_timeout_of_a_day_is_unset(db, start, step, own, effective):
+    db.execute(f"SET idle_in_transaction_session_timeout = '{own}'")
+    run = start()
+    for begin, expected in [(lambda: run.once("a"), effective), (lambda: db.once(step("bare")), own)]:
+        with db.transaction():
+            begin()
+            assert db.value("SHOW idle_in_transaction_session_timeout") == expected
+
+
+def test_view_is_read_only(db):
+    with fails("55000"):
+        db.execute("DELETE FROM claimlock_unfinished")
+
+
+def test_take_does_not_grow_with_the_backlog(create):
+    """Counts pages, which unlike time do not depend on the machine."""
+    pages = []
+    for functions in (5_000, 50_000):
+        db = create(SCHEMA_1, SCHEMA)
+        # The session plans its statements while the tables are empty.
+        for _ in range(10):
+            db.execute("SELECT claimlock_take('checkout')")
+        db.execute(DUE, [functions])
+        plans = [
+            db.value("EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT claimlock_take('checkout')") for _ in range(9)
+        ]
+        pages.append(plans[-1][0]["Plan"]["Shared Hit Blocks"] + plans[-1][0]["Plan"]["Shared Read Blocks"])
+        assert db.value("SELECT sum(tries) FROM claimlock_resumables") == 9
+    assert pages[1] <= 1.5 * pages[0], pages
