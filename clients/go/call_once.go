@@ -51,9 +51,13 @@ func (t *Try) SetNoEffect() { t.noEffect.Store(true) }
 // If the database fails before the result, or the fact that Run did not start, is recorded, the client keeps trying for
 // 10 minutes. It cannot do that on a single connection, and logs a statement for the operator instead.
 func CallOnce[T any](ctx context.Context, claim *Claim, db any, name string, call Call[T]) (T, error) {
-	return runStep(claim, db, name, func(s *step) (zero T, err error) {
+	return runStep(claim, db, name, callBody(ctx, call))
+}
+
+func callBody[T any](ctx context.Context, call Call[T]) func(*step) (T, error) {
+	return func(s *step) (zero T, err error) {
 		if call.Run == nil || call.Recover == nil {
-			return zero, fmt.Errorf("%w: call %q needs both Run and Recover", ErrUsage, name)
+			return zero, fmt.Errorf("%w: call %q needs both Run and Recover", ErrUsage, s.name)
 		}
 		i := &invocation{step: s, session: session{database: s.db}}
 		if i.starvationTimeout, err = starvationTimeout(ctx); err != nil {
@@ -71,7 +75,7 @@ func CallOnce[T any](ctx context.Context, claim *Claim, db any, name string, cal
 		if err := i.connect(ctx, i.starvationTimeout); err != nil {
 			return zero, err
 		}
-		claim.lease.client.lateWrites.flush(ctx, &i.session, s.reference)
+		s.lifetime.lateWrites.flush(ctx, &i.session, s.reference)
 		intent, err := i.intend(ctx, 0)
 		if err != nil {
 			return zero, err
@@ -96,7 +100,7 @@ func CallOnce[T any](ctx context.Context, claim *Claim, db any, name string, cal
 			return storedResult[T](s, intent)
 		}
 		return call.send(ctx, i, intent.Tries)
-	})
+	}
 }
 
 // An invocation is one execution of CallOnce.
@@ -124,7 +128,7 @@ func isUnanswered(err error) bool { return isTransient(err) && !errors.Is(err, E
 
 func (c Call[T]) send(ctx context.Context, i *invocation, tries int) (zero T, err error) {
 	_, err = i.query(ctx, "claimlock_confirm", i.arguments, strconv.Itoa(tries))
-	if err := cmp.Or(err, i.claim.checkHeld(), context.Cause(ctx)); err != nil {
+	if err := cmp.Or(err, i.checkHeld(), context.Cause(ctx)); err != nil {
 		_ = i.markUnsent(ctx, tries) // If this fails, the intent is withdrawn.
 		return zero, err
 	}
@@ -163,10 +167,10 @@ func (i *invocation) withdraw(ctx context.Context) {
 	if !i.mustWithdraw {
 		return
 	}
-	write, client := i.lateWrite(withdrawFunction), i.claim.lease.client
+	write := i.lateWrite(withdrawFunction)
 	var err error
 	// A single connection, or a client that is closing, has no later opportunity.
-	if !i.isShared() || client.closing.Err() != nil || ctx.Err() == nil && !i.pool.isFull() {
+	if !i.isShared() || i.lifetime.closing.Err() != nil || ctx.Err() == nil && !i.pool.isFull() {
 		wait, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseWait)
 		defer cancel()
 		if err = write.send(wait, i.db); !isTransient(err) {
@@ -174,12 +178,12 @@ func (i *invocation) withdraw(ctx context.Context) {
 			return
 		}
 	}
-	client.writeLater(ctx, i.db, write, err)
+	i.lifetime.writeLater(ctx, i.db, write, err)
 }
 
 // callProvider calls Run or Recover, and reports the call as pending if that panics.
 func callProvider[A, T any](ctx context.Context, s *step, callback func(context.Context, A) (T, error), argument A) (T, error) {
-	s.claim.used.Store(true)
+	s.markUsed()
 	returned := false
 	defer func() {
 		if !returned {
@@ -213,7 +217,7 @@ func recordCall[T any](ctx context.Context, i *invocation, tries int, result T) 
 func (i *invocation) record(ctx context.Context, args ...string) (reply sqlReply, err error) {
 	ctx, cancel := outlast(ctx, recordRetryTimeout)
 	defer cancel()
-	client, start := i.claim.lease.client, time.Now()
+	start := time.Now()
 	i.queued = 0
 	for retries := backoff(0); ; {
 		if err = i.connect(ctx, neverStarved); err == nil {
@@ -222,8 +226,8 @@ func (i *invocation) record(ctx context.Context, args ...string) (reply sqlReply
 		if !isTransient(err) {
 			return reply, err
 		}
-		if i.pool == nil || time.Since(start)-i.queued >= recordRetryTimeout || client.sleep(ctx, retries.next(maxBackoff)) != nil {
-			client.writeLater(ctx, i.db, i.lateWrite(recordFunction, args...), err)
+		if i.pool == nil || time.Since(start)-i.queued >= recordRetryTimeout || i.lifetime.sleep(ctx, retries.next(maxBackoff)) != nil {
+			i.lifetime.writeLater(ctx, i.db, i.lateWrite(recordFunction, args...), err)
 			return reply, err
 		}
 	}
@@ -254,9 +258,11 @@ func (s *step) unstorable(ctx context.Context, result any, cause error) error {
 }
 
 func (s *step) pending(ctx context.Context, cause error) error {
-	slog.WarnContext(ctx, "claimlock: call is pending", "name", s.name, "reference", s.reference, "error", cause)
-	s.claim.steps.mu.Lock()
-	defer s.claim.steps.mu.Unlock()
+	slog.WarnContext(ctx, "claimlock: "+pendingKind(s.name)+" is pending", "name", s.name, "reference", s.reference, "error", cause)
+	if s.tracker != nil {
+		s.tracker.mu.Lock()
+		defer s.tracker.mu.Unlock()
+	}
 	s.err = &PendingError{Name: s.name, Reference: s.reference, Cause: cause}
 	return s.err
 }

@@ -34,7 +34,7 @@ type Claim struct {
 	receipt           []byte
 	identity          []byte
 	requestDigest     []byte
-	steps             steps
+	steps             claimSteps
 	retention         time.Duration
 	responseRetention time.Duration
 	sequence          atomic.Int64
@@ -189,7 +189,11 @@ func (c *Claim) reference(name string) (string, error) {
 	if len(c.identity) == 0 || len(c.requestDigest) == 0 {
 		return "", errOlderServer
 	}
-	return hashParts("claimlock-reference-1", string(c.identity), name)[:32], nil
+	return referenceOf(c.identity, name), nil
+}
+
+func referenceOf(identity []byte, name string) string {
+	return hashParts("claimlock-reference-1", string(identity), name)[:32]
 }
 
 func hashParts(parts ...string) string {

@@ -5,7 +5,8 @@
 // locks with fencing tokens. The client renews every lease that it holds, and cancels the holder's context if one
 // is lost.
 //
-// With PostgreSQL, [Once] and [CallOnce] keep a crash from repeating an effect, and [Lock.Fence] rejects stale holders.
+// With PostgreSQL, [Once] and [CallOnce] keep a crash from repeating an effect, a [Resumable] finishes the work that a crash
+// interrupted, and [Lock.Fence] rejects stale holders.
 package claimlock
 
 import (
@@ -36,18 +37,26 @@ type Client struct {
 	breaker     breaker
 	limiter     limiter
 	shedsLoad   bool
-	lateWrites  lateWrites
 
-	closing, closed       context.Context // Done when Close starts, and when it stops waiting for tasks.
+	lifetime
 	setClosing, setClosed context.CancelFunc
 	closeOnce             sync.Once
-	tasks                 sync.WaitGroup // Calls that Close lets finish.
 	loops                 sync.WaitGroup // Goroutines that Close stops.
 
-	mu        sync.Mutex // Also guards the state of leases and streams.
+	// Guarded by mu, like the state of leases and streams.
 	leases    map[*lease]struct{}
 	keepAlive keepAlive
 }
+
+// A lifetime limits background work. A client's ends with Close, and that of resumers with the process.
+type lifetime struct {
+	mu              sync.Mutex
+	closing, closed context.Context // Done when Close starts, and when it stops waiting for tasks.
+	tasks           sync.WaitGroup  // Calls that Close lets finish.
+	lateWrites      lateWrites
+}
+
+var resumerLifetime = &lifetime{closing: context.Background(), closed: context.Background()}
 
 // New returns a client that connects on first use. It ignores the environment; see [FromEnv].
 func New(config Config) (*Client, error) {
@@ -114,7 +123,7 @@ func (c *Client) Close() (err error) {
 }
 
 // enter adds one to the group unless the client is closing, in which case Close may already be waiting for it.
-func (c *Client) enter(group *sync.WaitGroup) bool {
+func (c *lifetime) enter(group *sync.WaitGroup) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing.Err() != nil {
@@ -155,7 +164,7 @@ func (c *Client) detached(ctx context.Context, task func(context.Context) error)
 }
 
 // sleep returns early with an error if ctx is done or the client is closed.
-func (c *Client) sleep(ctx context.Context, d time.Duration) error {
+func (c *lifetime) sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):
 		return nil

@@ -178,7 +178,7 @@ func (c *Client) persist(ctx context.Context, call func(context.Context) error) 
 }
 
 // persistWhile repeats a call with backoff while its error is retryable, or until Close stops waiting.
-func (c *Client) persistWhile(ctx context.Context, retryable func(error) bool, call func(context.Context) error) error {
+func (c *lifetime) persistWhile(ctx context.Context, retryable func(error) bool, call func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, completionRetryTimeout)
 	defer cancel()
 	var retries backoff

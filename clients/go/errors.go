@@ -35,7 +35,7 @@ var (
 	ErrUnavailable = errors.New("claimlock: server unavailable")
 	// ErrClosed means that the client was closed.
 	ErrClosed = errors.New("claimlock: client is closed")
-	// ErrUsage means that [Once], [CallOnce], [Claim.Reference] or [Lock.Fence] cannot work as it was called or set up.
+	// ErrUsage means that [Once], [CallOnce], a [Resumable], [Claim.Reference] or [Lock.Fence] cannot work as it was called or set up.
 	ErrUsage = errors.New("claimlock: invalid use")
 	// ErrPoolStarved means that [CallOnce] got no connection from a pool that made no progress; see [WithStarvationTimeout].
 	// The error also matches [context.DeadlineExceeded].
@@ -63,20 +63,28 @@ func (e *InFlightError) Error() string {
 }
 func (e *InFlightError) Unwrap() error { return ErrInFlight }
 
-// A PendingError means that the call of a [CallOnce] may or may not have happened. Retry with the same key. It wraps an
-// [InFlightError] and its cause.
+// A PendingError means that the call of a [CallOnce] may or may not have happened, or that a [Resumable] may have begun
+// and has not finished. Retry with the same key. It wraps an [InFlightError] and its cause.
 type PendingError struct {
+	// For a Resumable, these are "resumable:NAME" and its ID in claimlock_unfinished.
 	Name, Reference string
 	// Cause is nil if [Call.Recover] did not find the call.
 	Cause error
 }
 
 func (e *PendingError) Error() string {
-	message := fmt.Sprintf("claimlock: call %q with reference %s is pending", e.Name, e.Reference)
+	message := fmt.Sprintf("claimlock: %s %q with reference %s is pending", pendingKind(e.Name), e.Name, e.Reference)
 	if e.Cause == nil {
 		return message + ": the provider has no record of it yet"
 	}
 	return message + ": " + e.Cause.Error()
+}
+
+func pendingKind(name string) string {
+	if strings.HasPrefix(name, resumablePrefix) {
+		return "function"
+	}
+	return "call"
 }
 
 func (e *PendingError) Unwrap() []error {

@@ -16,8 +16,9 @@ import (
 )
 
 const (
-	// schemaVersion is the version of `claimlock schema` that this client needs.
-	schemaVersion = 1
+	// schemaVersion is the version of `claimlock schema` that this client needs, except for a Resumable.
+	schemaVersion          = 1
+	resumableSchemaVersion = 2
 	// statementTimeout limits the statements that ignore the caller's cancellation.
 	statementTimeout = 10 * time.Second
 )
@@ -89,7 +90,7 @@ func pgxQuery(db any) queryFunc {
 	}
 }
 
-// sqlArguments is the first parameter of every SQL function, a JSON object.
+// sqlArguments is the first parameter of most SQL functions, a JSON object.
 type sqlArguments map[string]any
 
 // A TxOption configures the transaction of [Once] or [Lock.Fence].
@@ -107,14 +108,21 @@ type sqlReply struct {
 	Tries          int
 	MayRerun       bool `json:"may_rerun"`
 	Warning, Error string
+	Input          string
+	Step           sqlArguments
 }
 
-func callSQL(ctx context.Context, db Executor, function string, arguments sqlArguments, more ...string) (reply sqlReply, err error) {
-	first, err := json.Marshal(arguments)
-	if err != nil {
-		return reply, err
+// callSQL sends arguments as JSON, unless it is a string.
+func callSQL(ctx context.Context, db Executor, function string, arguments any, more ...string) (reply sqlReply, err error) {
+	first, isText := arguments.(string)
+	if !isText {
+		data, err := json.Marshal(arguments)
+		if err != nil {
+			return reply, err
+		}
+		first = string(data)
 	}
-	args := append([]string{string(first)}, more...)
+	args := append([]string{first}, more...)
 	placeholders := make([]string, len(args))
 	for i := range args {
 		placeholders[i] = "$" + strconv.Itoa(i+1)
@@ -136,10 +144,14 @@ func callSQL(ctx context.Context, db Executor, function string, arguments sqlArg
 }
 
 // callStep is callSQL for a step, whose row another attempt may have locked or taken over.
-func callStep(ctx context.Context, db Executor, function string, arguments sqlArguments, more ...string) (sqlReply, error) {
+func callStep(ctx context.Context, db Executor, function string, arguments any, more ...string) (sqlReply, error) {
 	reply, err := callSQL(ctx, db, function, arguments, more...)
 	if sqlState(err) == "55P03" {
-		err = &InFlightError{RetryAfter: stepRetryDelay}
+		inFlight := &InFlightError{RetryAfter: stepRetryDelay}
+		if step, _ := arguments.(sqlArguments); step["function"] != nil { // A Resumable has several reasons, which its log needs.
+			return reply, fmt.Errorf("%w: %v", inFlight, err)
+		}
+		err = inFlight
 	}
 	return reply, err
 }

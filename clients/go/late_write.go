@@ -3,6 +3,7 @@ package claimlock
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -47,7 +48,7 @@ func (w *lateWrite) send(ctx context.Context, db database) (err error) {
 	return err
 }
 
-// report tells the operator what to do about a write that is no longer retried. It does nothing if err is nil.
+// report tells the operator what to do about a write that may be lost. It does nothing if err is nil.
 func (w *lateWrite) report(ctx context.Context, err error) {
 	var message string
 	switch {
@@ -66,12 +67,18 @@ func (w *lateWrite) report(ctx context.Context, err error) {
 
 // writeLater keeps a write for the call's next invocation and, unless db belongs to the handler, retries it in the
 // background like a completion. failure is that of the last try, if there was one.
-func (c *Client) writeLater(ctx context.Context, db database, w *lateWrite, failure error) {
-	forget := c.lateWrites.add(w)
+func (c *lifetime) writeLater(ctx context.Context, db database, w *lateWrite, failure error) {
+	forget, keep := c.lateWrites.add(w), completionRetryTimeout
+	if c == resumerLifetime {
+		keep = defaultGiveUpAfter // The function's next try may be hours away.
+	}
 	if !db.isShared() || !c.enter(&c.tasks) {
 		w.report(ctx, cmp.Or(failure, ErrClosed))
-		time.AfterFunc(completionRetryTimeout, forget)
+		time.AfterFunc(keep, forget)
 		return
+	}
+	if c == resumerLifetime { // There is no Close to report it if the process exits first.
+		w.report(ctx, cmp.Or(failure, errors.New("the pool is busy")))
 	}
 	go func() {
 		defer c.tasks.Done()
@@ -112,7 +119,7 @@ func (w *lateWrite) sendInTurn(ctx context.Context, db database, turn chan struc
 	}
 }
 
-// lateWrites holds a client's outstanding writes.
+// lateWrites holds the outstanding writes.
 type lateWrites struct {
 	mu          sync.Mutex
 	byReference map[string][]*lateWrite

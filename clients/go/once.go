@@ -18,7 +18,11 @@ import (
 func Once[Tx, T any](
 	ctx context.Context, claim *Claim, tx Tx, name string, work func(context.Context, Tx) (T, error), options ...TxOption,
 ) (T, error) {
-	return runStep(claim, tx, name, func(s *step) (zero T, err error) {
+	return runStep(claim, tx, name, onceBody(ctx, tx, work, options))
+}
+
+func onceBody[Tx, T any](ctx context.Context, tx Tx, work func(context.Context, Tx) (T, error), options []TxOption) func(*step) (T, error) {
+	return func(s *step) (zero T, err error) {
 		// A connection is refused even after BEGIN: if other code rolled back, its next write would autocommit.
 		if s.db.kind != kindTransaction && s.db.kind != kindExecutor {
 			return zero, fmt.Errorf("%w: Once needs a transaction, such as a *sql.Tx or a pgx.Tx, but this %T is not one", ErrUsage, tx)
@@ -34,10 +38,10 @@ func Once[Tx, T any](
 			return storedResult[T](s, reply)
 		}
 		// Only after the insert, which blocks a successor, does a valid lease prove that none has responded.
-		if err := claim.checkHeld(); err != nil {
+		if err := s.checkHeld(); err != nil {
 			return zero, err
 		}
-		claim.used.Store(true)
+		s.markUsed()
 		s.resolve()
 		result, err := work(ctx, tx)
 		if err != nil {
@@ -45,13 +49,13 @@ func Once[Tx, T any](
 		}
 		text, decoded, err := encodeStepResult(result)
 		if err != nil {
-			return zero, fmt.Errorf("%w: the result of step %q cannot be stored: %w", ErrUsage, name, err)
+			return zero, fmt.Errorf("%w: the result of step %q cannot be stored: %w", ErrUsage, s.name, err)
 		}
 		if _, err := callStep(ctx, s.db, "claimlock_finish", s.arguments, text, ""); err != nil {
 			return zero, err
 		}
 		return decoded, nil
-	})
+	}
 }
 
 // encodeStepResult also decodes the result, so that none is stored that a retry could not read.

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// A session runs the statements of CallOnce. On a pool, it keeps one connection from connect until disconnect or an error.
+// A session runs the statements of CallOnce or a Resumable. On a pool, it keeps one connection from connect until disconnect or an error.
 type session struct {
 	database
 	conn    Executor // Nil while the session holds none of the pool's connections.
@@ -40,7 +40,7 @@ func (s *session) disconnect() {
 }
 
 // query ignores cancellation, which would hide the statement's outcome and, with pgx, close the connection.
-func (s *session) query(ctx context.Context, function string, arguments sqlArguments, more ...string) (sqlReply, error) {
+func (s *session) query(ctx context.Context, function string, arguments any, more ...string) (sqlReply, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
 	defer cancel()
 	if s.conn != nil {

@@ -17,27 +17,30 @@ const (
 	reasonUnresolved = "a step is unresolved"
 )
 
-// A step is one named use of Once or CallOnce.
+// A step is one named use of Once or CallOnce, or a run of a Resumable.
 type step struct {
-	claim     *Claim
+	claim     *Claim      // Nil for a resumer.
+	tracker   *claimSteps // Nil inside a Resumable, whose whole run is one step to the claim.
+	lifetime  *lifetime
 	name      string
 	reference string
 	db        database
 	arguments sqlArguments
 
-	// Guarded by claim.steps.mu.
+	// Guarded by tracker.mu.
 	ended bool
 	err   error
 }
 
-// steps decides whether a claim may be completed.
-type steps struct {
+// claimSteps decides whether a claim may be completed.
+type claimSteps struct {
 	mu         sync.Mutex
 	attempt    string  // Set by the first step.
 	unresolved []*step // This attempt does not know whether they have happened. In the order of their start.
 	running    int
 	closed     bool
 	outcome    stepOutcome
+	runs       sync.Map // Has the name of each Resumable that is running or has returned.
 }
 
 type stepOutcome struct {
@@ -46,7 +49,7 @@ type stepOutcome struct {
 }
 
 // close refuses further steps, so that the outcome cannot change while the claim is being settled.
-func (s *steps) close() stepOutcome {
+func (s *claimSteps) close() stepOutcome {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
@@ -67,13 +70,13 @@ func (s *steps) close() stepOutcome {
 	return s.outcome
 }
 
-func (s *steps) anyStarted() bool {
+func (s *claimSteps) anyStarted() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.attempt != ""
 }
 
-func (s *steps) anyRunning() bool {
+func (s *claimSteps) anyRunning() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.running > 0
@@ -102,7 +105,7 @@ func runStep[T any](c *Claim, db any, name string, body func(*step) (T, error)) 
 	if c == nil {
 		return result, errNoClaim
 	}
-	s := &step{claim: c, name: name}
+	s := &step{claim: c, tracker: &c.steps, lifetime: &c.lease.client.lifetime, name: name}
 	attempt, err := s.start()
 	if err != nil {
 		return result, err
@@ -125,7 +128,7 @@ func runStep[T any](c *Claim, db any, name string, body func(*step) (T, error)) 
 }
 
 func (s *step) start() (attempt string, err error) {
-	all := &s.claim.steps
+	all := s.tracker
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if all.closed {
@@ -141,7 +144,10 @@ func (s *step) start() (attempt string, err error) {
 
 // resolve also resolves the earlier, failed uses of the step's name.
 func (s *step) resolve() {
-	all := &s.claim.steps
+	if s.tracker == nil {
+		return
+	}
+	all := s.tracker
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	i := slices.Index(all.unresolved, s)
@@ -149,8 +155,23 @@ func (s *step) resolve() {
 	all.unresolved = append(earlier, all.unresolved[i+1:]...)
 }
 
+// checkHeld is the lease check. A resumer has none, because the database alone orders it with other runs.
+func (s *step) checkHeld() error {
+	if s.claim == nil {
+		return nil
+	}
+	return s.claim.checkHeld()
+}
+
+// markUsed records that the attempt may have had an effect.
+func (s *step) markUsed() {
+	if s.claim != nil {
+		s.claim.used.Store(true)
+	}
+}
+
 func (s *step) end(err error) {
-	all := &s.claim.steps
+	all := s.tracker
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	all.running--

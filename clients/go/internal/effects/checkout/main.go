@@ -51,7 +51,13 @@ func main() {
 			}
 		},
 	})
-	http.Handle("POST /checkout", idempotent(checkout{client: client, db: db}))
+	service := checkout{client: client, db: db}
+	delay, _ := strconv.Atoi(os.Getenv("RESUME_DELAY_MS"))
+	service.resumable = claimlock.NewResumable("checkout", service.runResumable, claimlock.ResumableOptions{
+		Delay: time.Duration(cmp.Or(delay, 2000)) * time.Millisecond,
+	})
+	http.Handle("POST /checkout", idempotent(service))
+	http.HandleFunc("POST /resume", service.resume)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
@@ -64,8 +70,28 @@ func main() {
 type checkout struct {
 	client     *claimlock.Client
 	db         *sql.DB
+	resumable  *claimlock.Resumable[input, []any]
+	steps      *claimlock.Steps // Only inside the resumable function.
 	key        string
 	rerunAfter time.Duration
+}
+
+type input struct {
+	Steps string `json:"steps"`
+}
+
+func (c checkout) runResumable(ctx context.Context, steps *claimlock.Steps, in input) ([]any, error) {
+	c.steps, c.key = steps, steps.Key
+	return c.runAll(ctx, in.Steps)
+}
+
+func (c checkout) resume(w http.ResponseWriter, r *http.Request) {
+	counts, err := c.resumable.Resume(r.Context(), c.db, claimlock.ResumeOptions{})
+	if err != nil {
+		respond(w, http.StatusInternalServerError, err.Error())
+		return
+	}
+	respond(w, http.StatusOK, map[string]int{"finished": counts.Finished, "failed": counts.Failed})
 }
 
 func (c checkout) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -83,7 +109,14 @@ func (c checkout) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			cancel()
 		}()
 	}
-	results, err := c.runAll(ctx, r.Header.Get("X-Steps"))
+	var results []any
+	runs, err := strconv.Atoi(r.Header.Get("X-Runs"))
+	if err != nil {
+		results, err = c.runAll(ctx, r.Header.Get("X-Steps"))
+	}
+	for range runs {
+		results, err = c.resumable.Run(ctx, claimlock.ClaimFrom(ctx), c.db, input{r.Header.Get("X-Steps")})
+	}
 	switch {
 	case ctx.Err() != nil:
 		respond(w, http.StatusServiceUnavailable, "cancelled")
@@ -132,7 +165,21 @@ func (c checkout) run(ctx context.Context, action string) (any, error) {
 	case "reference":
 		return claimlock.ClaimFrom(ctx).Reference(name)
 	case "call":
-		return c.call(ctx, name)
+		return c.call(ctx, name, "charge", "find")
+	case "mail":
+		return c.call(ctx, name, "mail", "inbox")
+	case "ignore":
+		if result, err := c.run(ctx, name); err == nil {
+			return result, nil
+		}
+		return nil, nil
+	case "undo":
+		tx, err := c.db.Begin()
+		if err != nil {
+			return nil, err
+		}
+		defer tx.Rollback()
+		return c.once(ctx, tx, name)
 	case "once":
 		return c.transact(func(tx *sql.Tx) (any, error) { return c.once(ctx, tx, name) })
 	case "insert":
@@ -143,22 +190,26 @@ func (c checkout) run(ctx context.Context, action string) (any, error) {
 	return nil, fmt.Errorf("unknown action %q", action)
 }
 
-func (c checkout) call(ctx context.Context, name string) (any, error) {
-	return claimlock.CallOnce(ctx, claimlock.ClaimFrom(ctx), c.db, name, claimlock.Call[any]{
+func (c checkout) call(ctx context.Context, name, runPath, recoverPath string) (any, error) {
+	call := claimlock.Call[any]{
 		Run: func(_ context.Context, try *claimlock.Try) (any, error) {
-			charge, err := send("charge", c.key, try.Reference)
+			charge, err := send(runPath, c.key, try.Reference)
 			if errors.Is(err, errNoEffect) {
 				try.SetNoEffect()
 			}
 			return charge, err
 		},
-		Recover:    func(_ context.Context, reference string) (any, error) { return send("find", c.key, reference) },
+		Recover:    func(_ context.Context, reference string) (any, error) { return send(recoverPath, c.key, reference) },
 		RerunAfter: c.rerunAfter,
-	})
+	}
+	if c.steps != nil {
+		return claimlock.CallOnceIn(ctx, c.steps, c.db, name, call)
+	}
+	return claimlock.CallOnce(ctx, claimlock.ClaimFrom(ctx), c.db, name, call)
 }
 
-func (c checkout) once(ctx context.Context, tx *sql.Tx, name string) (any, error) {
-	order, err := claimlock.Once(ctx, claimlock.ClaimFrom(ctx), tx, name, func(ctx context.Context, tx *sql.Tx) (any, error) {
+func (c checkout) once(ctx context.Context, tx *sql.Tx, name string) (order any, err error) {
+	work := func(ctx context.Context, tx *sql.Tx) (any, error) {
 		if err := c.notify(ctx, "begun"); err != nil {
 			return nil, err
 		}
@@ -167,7 +218,12 @@ func (c checkout) once(ctx context.Context, tx *sql.Tx, name string) (any, error
 			return nil, err
 		}
 		return order, c.notify(ctx, "written")
-	})
+	}
+	if c.steps != nil {
+		order, err = claimlock.OnceIn(ctx, c.steps, tx, name, work)
+	} else {
+		order, err = claimlock.Once(ctx, claimlock.ClaimFrom(ctx), tx, name, work)
+	}
 	if err != nil {
 		return nil, err
 	}

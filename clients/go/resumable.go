@@ -1,0 +1,218 @@
+package claimlock
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"runtime/debug"
+	"time"
+
+	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
+	"github.com/claimlock/claimlock/clients/go/internal/rehearsal"
+)
+
+const (
+	resumablePrefix    = "resumable:"
+	defaultGiveUpAfter = 72 * time.Hour
+)
+
+// A Resumable is a function whose input is stored beside its [Steps], so that [Resumable.Resume] can finish it after a
+// crash. A resumer never starts the first step, and does start every later one, so the payment must be the first.
+// Input and result are stored like the result of [Once]. A Resumable is safe for concurrent use.
+type Resumable[In, Out any] struct {
+	name     string
+	function func(context.Context, *Steps, In) (Out, error)
+	options  ResumableOptions
+}
+
+// ResumableOptions set the schedule of a [Resumable].
+type ResumableOptions struct {
+	// Delay is the time from the start of a step until a resumer may take the function. The wait doubles after each of
+	// a resumer's tries. The default is 1 minute.
+	Delay time.Duration
+	// GiveUpAfter is the age at which resumers leave the function to an operator. The default is 72 hours.
+	GiveUpAfter time.Duration
+}
+
+// NewResumable takes a name that is unique in the database. It panics if an argument is invalid.
+func NewResumable[In, Out any](name string, function func(context.Context, *Steps, In) (Out, error), options ResumableOptions) *Resumable[In, Out] {
+	options.Delay, options.GiveUpAfter = cmp.Or(options.Delay, time.Minute), cmp.Or(options.GiveUpAfter, defaultGiveUpAfter)
+	if name == "" || function == nil || min(options.Delay, options.GiveUpAfter) < time.Millisecond {
+		panic(fmt.Errorf("%w: a Resumable needs a name, a function and durations of at least 1 ms; got %q and %+v", ErrUsage, name, options))
+	}
+	return &Resumable[In, Out]{name, function, options}
+}
+
+// Run calls the function with the first input that was stored for the claim's key, or returns its stored result. db is
+// as in [CallOnce], and must be the database of the steps.
+//
+// If the function fails after one of its steps may have happened, the error is a [PendingError]: the claim is abandoned,
+// and a retry or a resumer continues. Run may be called again under the same claim only after an error.
+func (r *Resumable[In, Out]) Run(ctx context.Context, claim *Claim, db any, input In) (Out, error) {
+	return runStep(claim, db, resumablePrefix+r.name, func(s *step) (result Out, err error) {
+		if _, isRepeated := s.tracker.runs.LoadOrStore(r.name, true); isRepeated {
+			return result, fmt.Errorf("%w: this attempt has already run %q; use one key for each run", ErrUsage, r.name)
+		}
+		succeeded := false
+		defer func() {
+			if !succeeded {
+				s.tracker.runs.Delete(r.name)
+			}
+		}()
+		result, err = r.run(ctx, s, input)
+		succeeded = err == nil
+		return result, err
+	})
+}
+
+func (r *Resumable[In, Out]) run(ctx context.Context, s *step, input In) (zero Out, err error) {
+	opened, err := r.open(ctx, s, input)
+	if err != nil {
+		return zero, err
+	}
+	if opened.Action != "run" {
+		return storedResult[Out](s, opened)
+	}
+	s.markUsed()
+	result, failure := r.execute(ctx, s, opened.Input, nil)
+	if failure == nil {
+		return result, nil
+	}
+	switch reply, _ := queryAlone(ctx, s.db, "claimlock_fail", s.arguments); reply.Action {
+	case "discard":
+		s.resolve()
+		return zero, failure
+	case "replay":
+		slog.WarnContext(ctx, "claimlock: function failed, but already has a result", "name", s.name, "reference", s.reference, "error", failure)
+		return storedResult[Out](s, reply)
+	default: // Also if the statement has failed.
+		return zero, s.pending(ctx, failure)
+	}
+}
+
+func (r *Resumable[In, Out]) open(ctx context.Context, s *step, input In) (sqlReply, error) {
+	text, _, err := encodeStepResult(input)
+	if err != nil {
+		return sqlReply{}, fmt.Errorf("%w: the input of %q cannot be stored: %w", ErrUsage, r.name, err)
+	}
+	s.arguments["version"], s.arguments["function"] = resumableSchemaVersion, r.name
+	s.arguments["delay_ms"], s.arguments["give_up_ms"] = r.options.Delay.Milliseconds(), r.options.GiveUpAfter.Milliseconds()
+	return queryAlone(ctx, s.db, "claimlock_open", s.arguments, text)
+}
+
+// execute calls the function and stores its result. memory is nil except in a rehearsal.
+func (r *Resumable[In, Out]) execute(ctx context.Context, s *step, storedInput string, memory any) (zero Out, err error) {
+	var input In
+	if err := jsonvalue.Unmarshal([]byte(storedInput), &input); err != nil {
+		return zero, fmt.Errorf("%w: the stored input of %q cannot be decoded: %w", ErrUsage, r.name, err)
+	}
+	steps, err := newSteps(s, memory)
+	if err != nil {
+		return zero, err
+	}
+	defer steps.close() // Also after a panic.
+	// The claim is hidden, so that code which would fail only in a resumer fails at once.
+	result, err := r.function(context.WithValue(ctx, claimKey{}, (*Claim)(nil)), steps, input)
+	arguments, unfinished := steps.close()
+	if err := cmp.Or(err, unfinished); err != nil {
+		return zero, err
+	}
+	text, _, err := encodeStepResult(result)
+	if err != nil {
+		return zero, fmt.Errorf("%w: the result of %q cannot be stored: %w", ErrUsage, r.name, err)
+	}
+	ctx, cancel := outlast(ctx, statementTimeout)
+	defer cancel()
+	reply, err := queryAlone(ctx, s.db, "claimlock_close", arguments, text, "")
+	if err != nil {
+		return zero, err
+	}
+	return storedResult[Out](s, reply)
+}
+
+// ResumeOptions configure one call of [Resumable.Resume].
+type ResumeOptions struct {
+	// Limit is the maximum number of functions to run. The default is 100.
+	Limit int
+}
+
+// ResumeCounts are the numbers of functions that [Resumable.Resume] has run. Each failure is logged with log/slog.
+type ResumeCounts struct{ Finished, Failed int }
+
+// Resume runs the unfinished functions that are due, one at a time. Call it every minute, in any number of processes.
+// It needs no [Client]. It fails only if it cannot take the next function from db, which is as in [Resumable.Run].
+//
+// When ctx ends, Resume lets the running function finish, and returns without an error. The function's context is never
+// cancelled, because that could leave a call pending, so give its calls a timeout.
+func (r *Resumable[In, Out]) Resume(ctx context.Context, db any, options ResumeOptions) (counts ResumeCounts, err error) {
+	if options.Limit < 0 {
+		return counts, fmt.Errorf("%w: negative limit %d", ErrUsage, options.Limit)
+	}
+	handle, err := databaseOf(db)
+	if err != nil {
+		return counts, err
+	}
+	for ctx.Err() == nil && counts.Finished+counts.Failed < cmp.Or(options.Limit, 100) {
+		taken, err := queryAlone(ctx, handle, "claimlock_take", r.name)
+		if err != nil && ctx.Err() == nil {
+			return counts, err
+		}
+		if taken.Action != "run" {
+			break
+		}
+		s := &step{lifetime: resumerLifetime, name: resumablePrefix + r.name, db: handle, arguments: taken.Step}
+		if err := r.resume(context.WithoutCancel(ctx), s, taken.Input); err != nil {
+			slog.WarnContext(ctx, "claimlock: resumed function failed", "name", s.name, "reference", s.arguments["id"], "error", err)
+			counts.Failed++
+		} else {
+			counts.Finished++
+		}
+	}
+	return counts, nil
+}
+
+func (r *Resumable[In, Out]) resume(ctx context.Context, s *step, input string) (err error) {
+	defer func() {
+		if value := recover(); value != nil {
+			err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
+		}
+	}()
+	_, err = r.execute(ctx, s, input, nil)
+	return err
+}
+
+// queryAlone runs one of a function's own statements, and holds no connection afterwards.
+func queryAlone(ctx context.Context, db database, function string, arguments any, more ...string) (sqlReply, error) {
+	if db.kind == kindTransaction {
+		return sqlReply{}, fmt.Errorf("%w: Run and Resume need a pool or a connection outside any transaction", ErrUsage)
+	}
+	timeout, err := starvationTimeout(ctx)
+	if err != nil {
+		return sqlReply{}, err
+	}
+	s := session{database: db}
+	defer s.disconnect()
+	if err := s.connect(ctx, timeout); err != nil {
+		return sqlReply{}, err
+	}
+	return s.query(ctx, function, arguments, more...)
+}
+
+func init() {
+	type rehearser interface {
+		rehearse(ctx context.Context, s *step, input, result any) error
+	}
+	rehearsal.Run = func(ctx context.Context, resumable, db any, arguments map[string]any, input, result any) error {
+		s := &step{lifetime: resumerLifetime, db: database{Executor: db.(Executor), kind: kindExecutor}, arguments: arguments}
+		return resumable.(rehearser).rehearse(ctx, s, input, result)
+	}
+}
+
+func (r *Resumable[In, Out]) rehearse(ctx context.Context, s *step, input, result any) error {
+	opened, err := r.open(ctx, s, *input.(*In))
+	if err == nil {
+		*result.(*Out), err = r.execute(ctx, s, opened.Input, s.db.Executor)
+	}
+	return err
+}
