@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -14,7 +15,7 @@ from fastapi.responses import JSONResponse
 from psycopg import AsyncConnection
 from psycopg_pool import AsyncConnectionPool
 
-from claimlock import NOT_FOUND, AsyncClaimlock, CallPending, NoEffect
+from claimlock import NOT_FOUND, AsyncClaimlock, AsyncSteps, CallPending, NoEffect, Resumable
 from claimlock.asgi import AsyncHandle, IdempotencyMiddleware
 from claimlock.http import Event
 from orders_server import serve_asgi
@@ -59,25 +60,34 @@ async def place_order(key: str, tx: AsyncConnection) -> dict[str, int]:
     return order
 
 
-async def perform(claim: AsyncHandle, action: str, rerun_after: float | None, held: AsyncExitStack) -> object:
+async def perform(
+    claim: AsyncHandle | AsyncSteps, action: str, rerun_after: float | None, held: AsyncExitStack
+) -> object:
     kind, _, name = action.partition(":")
     key = claim.key
     match kind:
         case "send":
             await send(key, name)
             return None
-        case "reference":
+        case "reference" if isinstance(claim, AsyncHandle):
             return claim.reference(name)
-        case "call":
-            run, recover = partial(send, key, "charge"), partial(send, key, "find")
+        case "call" | "mail":
+            paths = ("charge", "find") if kind == "call" else ("mail", "inbox")
+            run, recover = (partial(send, key, path) for path in paths)
             return await claim.call_once(
                 pool, name, run=run, recover=recover, rerun_after=rerun_after, starvation_timeout=STARVATION_TIMEOUT
             )
-        case "once":
+        case "once" | "undo":
             async with pool.connection() as tx:
                 order = await claim.once(tx, name, partial(place_order, key))
                 await send(key, "finished")
+                if kind == "undo":
+                    await tx.rollback()
                 return order
+        case "ignore":
+            with suppress(Exception):
+                return await perform(claim, name, rerun_after, held)
+            return None
         case "insert":
             async with pool.connection() as tx:
                 return await insert(tx, key)
@@ -93,9 +103,24 @@ async def perform(claim: AsyncHandle, action: str, rerun_after: float | None, he
     raise ValueError(f"unknown action {action!r}")
 
 
-async def perform_all(claim: AsyncHandle, actions: list[str], rerun_after: float | None) -> list[object]:
+async def perform_all(claim: AsyncHandle | AsyncSteps, actions: str, rerun_after: float | None = None) -> list[object]:
     async with AsyncExitStack() as held:
-        return [await perform(claim, action, rerun_after, held) for action in actions]
+        results = [await perform(claim, action, rerun_after, held) for action in actions.split(",")]
+    return [each for each in results if each is not None]
+
+
+async def perform_input(steps: AsyncSteps, input: dict[str, str]) -> list[object]:
+    return await perform_all(steps, input["steps"])
+
+
+resumable = Resumable("checkout", perform_input, delay=int(os.environ.get("RESUME_DELAY_MS", 2000)) / 1000)
+
+
+async def run_resumable(claim: AsyncHandle, actions: str, runs: int) -> list[object]:
+    for _ in range(runs - 1):
+        with suppress(Exception):
+            await resumable.run(claim, pool, {"steps": actions})
+    return await resumable.run(claim, pool, {"steps": actions})
 
 
 async def report_pending(event: Event[Any]) -> None:
@@ -103,8 +128,8 @@ async def report_pending(event: Event[Any]) -> None:
         await send(event.key, "hook", event.error.reference)
 
 
-app = FastAPI()
-app.add_middleware(
+protected = FastAPI()
+protected.add_middleware(
     IdempotencyMiddleware,
     client=client,
     scope=lambda request: request.headers.get("X-User"),
@@ -114,12 +139,13 @@ app.add_middleware(
 )
 
 
-@app.post("/checkout")
+@protected.post("/checkout")
 async def checkout(request: Request) -> JSONResponse:
     await pool.open()
     headers, claim = request.headers, request.state.idempotency
     rerun_after = int(headers["X-Rerun-After"]) / 1000 if "X-Rerun-After" in headers else None
-    actions = asyncio.create_task(perform_all(claim, headers["X-Steps"].split(","), rerun_after))
+    steps, runs = headers["X-Steps"], int(headers.get("X-Runs", 0))
+    actions = asyncio.create_task(run_resumable(claim, steps, runs) if runs else perform_all(claim, steps, rerun_after))
     if "X-Cancel" in headers:
         await send(claim.key, "cancel")
         actions.cancel()
@@ -131,8 +157,18 @@ async def checkout(request: Request) -> JSONResponse:
         if "X-Catch" not in headers:
             raise
         return JSONResponse(str(error), 402)
-    return JSONResponse([each for each in results if each is not None], int(headers.get("X-Status", 201)))
+    return JSONResponse(results, int(headers.get("X-Status", 201)))
+
+
+app = FastAPI()
+
+
+@app.post("/resume")
+async def resume() -> dict[str, int]:
+    await pool.open()
+    return asdict(await resumable.resume(pool))
 
 
 if __name__ == "__main__":
+    app.mount("/", protected)
     serve_asgi(app)

@@ -39,6 +39,7 @@ from .errors import (
 from .functions import default_async_client, default_client, idempotent, locked
 from .outcome import Done, Leader
 from .request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Request, Response
+from .resumable import AsyncSteps, Resumable, Resumed, Steps
 from .settings import Settings
 from .signals import AsyncLossSignal, LossSignal
 from .steps import NOT_FOUND, AsyncExecutor, Executor, NotFound, require_claim
@@ -53,6 +54,7 @@ __all__ = [
     "AsyncHeldLock",
     "AsyncLockGroup",
     "AsyncLossSignal",
+    "AsyncSteps",
     "AsyncTerm",
     "BadSettings",
     "CallFailed",
@@ -92,8 +94,11 @@ __all__ = [
     "Response",
     "ResponseGone",
     "ResponseLost",
+    "Resumable",
+    "Resumed",
     "SealingKeyGone",
     "Settings",
+    "Steps",
     "Term",
     "Unauthenticated",
     "Unavailable",

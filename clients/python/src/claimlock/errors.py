@@ -170,7 +170,7 @@ class BadSettings(ClaimlockError, ValueError):
 
 
 class UsageError(ClaimlockError):
-    """``once``, ``call_once``, ``reference`` or ``fence`` was misused, or the schema or server does not support it."""
+    """A step, a ``Resumable``, ``reference`` or ``fence`` was misused, or the schema or server is too old for it."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, kind=ErrorKind.INVALID)
@@ -259,12 +259,12 @@ class InFlight(ClaimlockError):
 
 
 class CallPending(InFlight):
-    """The call of a ``call_once`` may have happened, and has no result yet. A retry with the same key looks it up."""
+    """A call or a resumable function may have had an effect, and has no result yet. Retry with the same key."""
 
     def __init__(self, message: str, *, retry_after: float, reference: str = "") -> None:
         super().__init__(message, retry_after=retry_after)
         self.reference = reference
-        """The call's ID, at the provider and in the view ``claimlock_pending``."""
+        """The call's ID, at the provider and in ``claimlock_pending``, or a function's in ``claimlock_unfinished``."""
 
 
 class Mismatch(ClaimlockError):

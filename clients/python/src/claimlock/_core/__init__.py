@@ -23,6 +23,7 @@ It runs on an asyncio loop in a background thread. Modules, lowest layer first:
 ``connection``, ``client``    per-process state and the entry points of both clients
 ``idempotency``               result storage and replay for ``idempotent``
 ``steps``, ``call_step``      ``once``, ``fence`` and ``call_once``, which run on the caller's thread
+``run``, ``resumable``        the rules of a resumable function's run, and its statements
 ``cancel_on_loss``            task cancellation when a lock is lost
 ``election``, ``group``       leader election, and locks on several resources
 """

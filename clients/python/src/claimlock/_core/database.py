@@ -81,6 +81,15 @@ class Database:
             _log.error("%s", failure)
         return reply
 
+    async def commit(self, statement: str, *parameters: str) -> Any:
+        """Runs a statement in a transaction of its own, with the pool's default starvation timeout."""
+
+        async def send() -> Any:
+            async with self.connect(None) as connection:
+                return await connection.query(statement, *parameters)
+
+        return await self.isolate(send())
+
     async def isolate(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs statements in their own task, which is cancelled at most once, so that the driver can clean up.
 

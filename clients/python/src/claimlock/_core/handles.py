@@ -405,7 +405,7 @@ class ClaimCore(Held):
     def _reference(self, name: str) -> str:
         if not (self._identity and self._request_digest):
             raise UsageError("once, call_once and reference need server version 0.4.0 or newer: upgrade the server")
-        return _digest(b"claimlock-reference-1", self._identity, name.encode())[:32]
+        return step_reference(self._identity, name)
 
     def step_fields(self, name: str) -> dict[str, object]:
         """Describes a step to the SQL functions. Thread-safe."""
@@ -427,6 +427,10 @@ class ClaimCore(Held):
         # A result that is being stored must not be followed by another effect.
         is_done = self._result is not None or self.loss.is_completed
         return lease_lost(self.what, _SETTLED) if is_done else super().lease_error()
+
+
+def step_reference(identity: bytes, name: str) -> str:
+    return _digest(b"claimlock-reference-1", identity, name.encode())[:32]
 
 
 def _digest(*parts: bytes) -> str:

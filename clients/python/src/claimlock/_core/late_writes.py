@@ -12,9 +12,9 @@ import os
 import threading
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
-from . import completion_retry, drivers
+from . import completion_retry, drivers, runtime
 from .coroutines import block, sleep, spawn
 from .database import DEADLOCK_TIMEOUT, UNDEFINED_FUNCTION, Database, is_transient
 
@@ -31,10 +31,26 @@ _by_reference: dict[str, list[LateWrite]] = {}
 _queues: dict[object, deque[LateWrite]] = {}
 
 
+class Process:
+    """Owns the write of a resumer, which has no client. At exit, it reports the write without waiting for it."""
+
+    def __init__(self) -> None:
+        self.runtime = runtime.current()
+        self.pid = self.runtime.pid
+        runtime.close_at_exit(self)
+
+    async def close(self) -> None:
+        for write in of_client(self):
+            write.give_up("the process exited")
+
+
+Owner: TypeAlias = "Connection | Process"
+
+
 class LateWrite:
     """Kept from its creation until it succeeds, fails permanently or expires, or its client closes."""
 
-    def __init__(self, client: Connection, reference: str, statement: tuple[str, ...], invocation: str = "") -> None:
+    def __init__(self, client: Owner, reference: str, statement: tuple[str, ...], invocation: str = "") -> None:
         """``statement`` includes its parameters. Only a withdrawal has an ``invocation``."""
         self.client = client
         self.is_done = self.is_retried = self.was_tried = False
@@ -150,12 +166,12 @@ async def send_for(reference: str, connection: Database) -> None:
         await write.send(connection)
 
 
-def of_client(client: Connection) -> list[LateWrite]:
+def of_client(client: Owner) -> list[LateWrite]:
     with _lock:
         return [write for writes in _by_reference.values() for write in writes if write.client is client]
 
 
-async def wait_for(client: Connection) -> None:
+async def wait_for(client: Owner) -> None:
     """Waits, on the core's loop, until none of a closing client's writes is being retried."""
     while any(write.is_retried for write in of_client(client)):  # noqa: ASYNC110
         await asyncio.sleep(0.05)

@@ -28,6 +28,8 @@ class StepLog:
     def __init__(self) -> None:
         self.may_have_acted = False
         """Whether this attempt has run a step's callback, saved a checkpoint or derived an ID."""
+        self.functions: dict[str, object] = {}
+        """The resumable functions that are running or have returned, each with a value unique to that run."""
         # Weak, because an error's traceback would keep a dropped handle alive, and its claim renewed forever.
         self._unresolved: dict[weakref.ref[Use], str] = {}
 

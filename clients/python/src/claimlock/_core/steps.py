@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .._values import results
 from ..errors import InFlight, LeaseLost, ResponseGone, UsageError
@@ -19,6 +19,9 @@ from .effect import confine
 from .handles import ClaimCore, HandleRef, LockCore
 from .step_log import RETRY_AFTER, Use
 
+if TYPE_CHECKING:
+    from .resumable import StoredRun
+
 _SCHEMA_VERSION = 1
 # Distinguishes this client's type information from that of other languages.
 _TYPES_PREFIX = "python:"
@@ -26,7 +29,7 @@ _DEFERS_BODY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GE
 
 
 def to_arguments(fields: dict[str, object], **durations: Duration | None) -> str:
-    fields["version"] = _SCHEMA_VERSION
+    fields.setdefault("version", _SCHEMA_VERSION)
     for name, duration in durations.items():
         if duration is not None:
             fields[name] = wire.milliseconds(duration)
@@ -52,9 +55,9 @@ def decode(text: str, types: str | None) -> Any:
 
 
 class Step(Use):
-    """One call of ``once``, and the base of ``CallStep``."""
+    """One call of ``once``, and the base of ``CallStep`` and ``FunctionStep``."""
 
-    def __init__(self, ref: HandleRef[ClaimCore], name: str, *, is_async: bool) -> None:
+    def __init__(self, ref: HandleRef[ClaimCore] | StoredRun, name: str, *, is_async: bool) -> None:
         super().__init__(name)
         self._ref = ref
         self._claim = ref.held

@@ -51,13 +51,11 @@ class _BaseHandle:
 
         It differs between an unset tenant and ``default``, although the claim is the same. Prefer :meth:`reference`.
         """
-        self._execution.claim_used = True
-        return self._claim.downstream_key(name)
+        return self._use().downstream_key(name)
 
     def reference(self, name: str) -> str:
         """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
-        self._execution.claim_used = True
-        return self._claim.reference(name)
+        return self._use().reference(name)
 
     def no_effect(self) -> None:
         """Declares that the request had no side effects, so a retry may run if the response is not stored.
@@ -65,6 +63,10 @@ class _BaseHandle:
         Use it instead of raising ``NoEffect`` when the handler builds its own error response.
         """
         self._execution.changed_nothing = True
+
+    def _use(self) -> Claim | AsyncClaim:
+        self._execution.claim_used = True
+        return self._claim
 
 
 class Handle(_BaseHandle):

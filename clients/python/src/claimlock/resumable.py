@@ -1,0 +1,180 @@
+"""Resumable functions: sequences of steps that are finished even if their caller never retries."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+
+from ._core import deferred, wire
+from ._core.coroutines import block
+from ._core.database import Database
+from ._core.resumable import FunctionStep, resume_next
+from ._core.run import Run
+from .aio import AsyncClaim
+from .client import Claim
+from .errors import UsageError
+from .request import Duration
+from .steps import NotFound, require_claim
+
+if TYPE_CHECKING:
+    from .http.handle import AsyncHandle, Handle
+
+__all__ = ["AsyncSteps", "Resumable", "Resumed", "Steps"]
+
+Input = TypeVar("Input")
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+Tx = TypeVar("Tx")
+_Event = threading.Event | asyncio.Event
+
+
+class _BaseSteps:
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self.key = run.key
+        """The idempotency key of the request that started the function."""
+        self.scope = run.scope
+        """That key's scope."""
+
+
+class Steps(_BaseSteps):
+    """A resumable function's first argument. Use one step at a time, in the same order on every run."""
+
+    def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
+        """See :meth:`claimlock.Claim.once`. Commit ``tx`` before the next call, and before the function returns."""
+        return cast(T, block(self._run.once(tx, name, work, idle_timeout=idle_timeout)))
+
+    def call_once(
+        self,
+        db: object,
+        name: str,
+        *,
+        run: Callable[[str], T],
+        recover: Callable[[str], T | NotFound],
+        rerun_after: Duration | None = None,
+        starvation_timeout: Duration | None = None,
+    ) -> T:
+        """See :meth:`claimlock.Claim.call_once`. ``recover`` must look the call up, and never repeat it."""
+        call = self._run.call_once(
+            db, name, run, recover, rerun_after=rerun_after, starvation_timeout=starvation_timeout
+        )
+        return cast(T, block(call))
+
+
+class AsyncSteps(_BaseSteps):
+    """The counterpart of :class:`Steps` for an ``async def`` function."""
+
+    async def once(
+        self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
+    ) -> T:
+        """See :meth:`Steps.once`."""
+        return cast(T, await self._run.once(tx, name, work, idle_timeout=idle_timeout))
+
+    async def call_once(
+        self,
+        db: object,
+        name: str,
+        *,
+        run: Callable[[str], Awaitable[T]],
+        recover: Callable[[str], Awaitable[T | NotFound]],
+        rerun_after: Duration | None = None,
+        starvation_timeout: Duration | None = None,
+    ) -> T:
+        """See :meth:`Steps.call_once`."""
+        call = self._run.call_once(
+            db, name, run, recover, rerun_after=rerun_after, starvation_timeout=starvation_timeout
+        )
+        return cast(T, await call)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resumed:
+    """The numbers of functions that one :meth:`Resumable.resume` has run."""
+
+    finished: int
+    failed: int
+
+
+class Resumable(Generic[Input, R]):
+    """A function of ``(steps, input)`` whose input is stored, so that :meth:`resume` can finish it after a failure.
+
+    A resumer never starts the first step, and does start every later one, so the payment must be the first. Code
+    outside steps runs again on every run. For an ``async def`` function, await :meth:`run` and :meth:`resume`.
+
+    Args:
+        name: identifies the function in the database, in every language.
+        delay: how long after its latest step a function is due. The wait doubles with each try by a resumer.
+        give_up_after: how long after its start resumers leave a function to an operator.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[[Steps, Input], R] | Callable[[AsyncSteps, Input], R],
+        *,
+        delay: Duration = 60.0,
+        give_up_after: Duration = 72 * 3600.0,
+    ) -> None:
+        deferred.check_function(function, allow_async=True)
+        if not (isinstance(name, str) and name):
+            raise UsageError(f"a resumable function needs a name, got {name!r}")
+        if not all(wire.seconds(each) >= 0.001 for each in (delay, give_up_after)):
+            raise UsageError(f"delay and give_up_after must be at least 1 ms, got {delay} and {give_up_after}")
+        self.name = name
+        self._function: Callable[[Any, Input], R] = function
+        self._is_async = deferred.is_async(function)
+        self._durations = {"delay_ms": wire.milliseconds(delay), "give_up_ms": wire.milliseconds(give_up_after)}
+
+    def run(self, claim: Claim | AsyncClaim | Handle | AsyncHandle | None, db: object, input: Input) -> R:
+        """Runs the function under a claim, and returns the first result that was stored for it.
+
+        ``db`` is what ``call_once`` takes, outside any transaction. ``input`` is plain JSON of at most 64 KiB, and is
+        stored unencrypted. If the function fails before any step has happened, its exception propagates.
+
+        Raises:
+            CallPending: the function failed after a step may have happened. A retry or a resumer continues it.
+            Mismatch: the key was used for a different request.
+            UsageError: there is no claim, the schema is outdated, the input cannot be stored, or this attempt has
+                already run the function.
+        """
+        given: Any = require_claim(claim)
+        if not hasattr(given, "_claim"):
+            raise UsageError(f"run needs a claim as its first argument, got {type(given).__name__}")
+        ref = given._ref if isinstance(given, Claim | AsyncClaim) else given._use()._ref
+        step = FunctionStep(ref, f"resumable:{self.name}", is_async=self._is_async)
+        return cast(R, self._drive(step.run(db, self._call, input, {"function": self.name, **self._durations})))
+
+    @overload
+    def resume(  # type: ignore[overload-overlap]
+        self: Resumable[Input, Awaitable[Any]], db: object, *, limit: int = 100, stop: _Event | None = None
+    ) -> Coroutine[Any, Any, Resumed]: ...
+
+    @overload
+    def resume(self, db: object, *, limit: int = 100, stop: _Event | None = None) -> Resumed: ...
+
+    def resume(self, db: object, *, limit: int = 100, stop: _Event | None = None) -> Any:
+        """Runs up to ``limit`` functions that are due, one at a time. It needs no Claimlock server.
+
+        A function's failure is logged and counted. Once ``stop`` is set, no further function starts. Prefer that to
+        cancellation, which can leave a call pending.
+        """
+        if limit < 1:
+            raise UsageError(f"limit must be positive, got {limit}")
+        return self._drive(self._resume(Database(db, is_async=self._is_async), limit, stop))
+
+    async def _resume(self, db: Database, limit: int, stop: _Event | None) -> Resumed:
+        outcomes: list[bool] = []
+        while len(outcomes) < limit and not (stop and stop.is_set()):
+            if (has_finished := await resume_next(db, self.name, self._call)) is None:
+                break
+            outcomes.append(has_finished)
+        return Resumed(finished=outcomes.count(True), failed=outcomes.count(False))
+
+    def _call(self, run: Run, input: Input) -> R:
+        return self._function(AsyncSteps(run) if self._is_async else Steps(run), input)
+
+    def _drive(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return work if self._is_async else block(work)
