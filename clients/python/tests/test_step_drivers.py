@@ -514,8 +514,8 @@ def test_readme(claimlock_service, claimlock_client, postgres, name):
         example = run_readme("Effects that happen once", claimlock_service, name, **names)
         example["report"]()
         with pytest.raises(UsageError, match="fail_open"):
-            example["checkout"](None, 100)
+            example["handler"](None, 100)
         for _ in range(2):
             with claimlock_client.begin(Request(name)).claim as claim:
-                assert example["checkout"](claim, 100) == 7
+                assert example["handler"](claim, 100) == 7
     assert (bank.charge.call_count, insert.call_count) == (1, 1)

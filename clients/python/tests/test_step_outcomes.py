@@ -27,7 +27,7 @@ from fastapi.testclient import TestClient
 
 import claimlock.flask
 import claimlock.wsgi
-from claimlock import CallPending, Effect, InFlight, NoEffect, Request, idempotent, outcome
+from claimlock import CallPending, Effect, InFlight, NoEffect, Request, Resumable, idempotent, outcome
 from claimlock.celery import Postponed, Skipped, current_claim, idempotent_task
 from claimlock.fastapi import Claimed, idempotent_route
 
@@ -40,13 +40,18 @@ def db(postgres):
         yield connection
 
 
-@pytest.fixture(params=["caught", "raised", "replaced"])
+@pytest.fixture(params=["caught", "raised", "replaced", "resumable"])
 def charge(request, db):
     """Work whose call times out, and is then recovered."""
 
+    def call(steps, _=None):
+        return steps.call_once(db, "charge", run=Mock(side_effect=TimeoutError), recover=lambda reference: "paid")
+
     def charge(claim):
         try:
-            return claim.call_once(db, "charge", run=Mock(side_effect=TimeoutError), recover=lambda reference: "paid")
+            if request.param == "resumable":
+                return Resumable("charge", call).run(claim, db, None)
+            return call(claim.as_sync() if hasattr(claim, "as_sync") else claim)
         except CallPending as pending:
             if request.param == "raised":
                 raise
@@ -63,7 +68,7 @@ def post_fastapi(work, options):
 
     @app.post("/", dependencies=[fastapi.Depends(lambda: (yield))])
     def view(claim: Claimed):
-        return fastapi.Response(work(claim.as_sync()))
+        return fastapi.Response(work(claim))
 
     return TestClient(app).post("/", headers=HEADERS)
 
@@ -98,6 +103,16 @@ def test_middleware(claimlock_client, name, charge, post):
     first, second = post(charge, options), post(charge, options)
     assert (first.status_code, first.headers["Retry-After"], second.text) == (409, "1", "paid")
     assert [type(event.error) for event in events] == [CallPending]
+
+
+def test_run_uses_the_claim(claimlock_client, db, name):
+    """A 429 would otherwise free the key."""
+    options = dict(client=claimlock_client, scope=lambda _: name, on_lease_over="mark_uncertain")
+
+    def view(claim):
+        return Resumable("limit", lambda steps, _: "slow down").run(claim, db, None), 429
+
+    assert [post_flask(view, options).status_code for _ in range(2)] == [429, 409]
 
 
 @pytest.mark.parametrize("kind", ["direct", "decorator", "atomic"])

@@ -20,7 +20,6 @@ T = TypeVar("T")
 
 _MAX_BYTES = 65536
 _MAX_RUNS = 1000
-_SAME_STEPS = "every run must use the same step names in the same order"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +76,7 @@ async def _rehearse(resumable: Resumable[Any, Any], input: object, record: _Reco
         else:
             calls = [name for kind, name in record.path[1:] if kind == "call_once"]
             return Rehearsal(result=result, steps=run.done, resumer_calls=calls)
-    raise UsageError(f"the function has not finished in {_MAX_RUNS} runs: {_SAME_STEPS}")
+    raise UsageError(f"the function has not finished in {_MAX_RUNS} runs: it has too many steps, or keeps adding them")
 
 
 def _within_limit(what: str, text: str) -> str:
@@ -124,7 +123,7 @@ class _MemoryRun(Run):
             path.append((kind, name))
         elif path[position] != (kind, name):
             earlier, now = (" ".join(each).strip() for each in (path[position], (kind, name)))
-            raise self._stop(f"one run reached `{earlier}`, and the next `{now}` instead: {_SAME_STEPS}")
+            raise self._stop(f"`{now}` has replaced `{earlier}`: every run must use the same step names, in order")
 
     def crash_once(self, boundary: str) -> None:
         if self._record.interrupt and boundary not in self._record.boundaries:
