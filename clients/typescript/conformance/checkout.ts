@@ -2,13 +2,13 @@
 import type { AddressInfo } from "node:net";
 import express, { type ErrorRequestHandler, type Request } from "express";
 import pg from "pg";
-import { NOT_FOUND, requireClaim } from "../src/effects.js";
+import { NOT_FOUND, Resumable, type ResumableSteps, requireClaim } from "../src/effects.js";
 import { idempotency, idempotencyErrors } from "../src/express.js";
 import { CallPending, claimlock, NoEffect } from "../src/index.js";
 import { transaction } from "./transaction.js";
 
 const LEASE = 2000;
-const { DATABASE_URL, POOL_SIZE = 20, STARVATION_TIMEOUT_MS } = process.env;
+const { DATABASE_URL, POOL_SIZE = 20, STARVATION_TIMEOUT_MS, RESUME_DELAY_MS = 2000 } = process.env;
 const pool = new pg.Pool({ connectionString: DATABASE_URL, max: Number(POOL_SIZE) }).on("error", console.error);
 
 async function send(path: string, key: string, reference = ""): Promise<unknown> {
@@ -32,12 +32,18 @@ async function insert(database: pg.Pool | pg.PoolClient, key: string): Promise<{
   return { order: Number(rows[0].id) };
 }
 
-async function performAll(req: Request): Promise<unknown[]> {
+interface Caller {
+  readonly steps: Omit<ResumableSteps, "scope">;
+  /** Absent in a resumable function. */
+  readonly req?: Request;
+}
+
+async function performAll(caller: Caller, actions: string): Promise<unknown[]> {
   const held: pg.PoolClient[] = [];
   try {
     const results = [];
-    for (const step of req.get("X-Steps")?.match(/[^, ]+/g) ?? []) {
-      results.push(await perform(req, step, held));
+    for (const step of actions.match(/[^, ]+/g) ?? []) {
+      results.push(await perform(caller, step, held));
     }
     return results.filter((result) => result !== undefined);
   } finally {
@@ -47,32 +53,39 @@ async function performAll(req: Request): Promise<unknown[]> {
   }
 }
 
-async function perform(req: Request, step: string, held: pg.PoolClient[]): Promise<unknown> {
-  const claim = requireClaim(req.idempotency);
-  const { key } = claim;
+async function perform(caller: Caller, step: string, held: pg.PoolClient[]): Promise<unknown> {
+  const { steps, req } = caller;
+  const { key } = steps;
   const [action, name = ""] = step.split(/:(.*)/);
   switch (action) {
     case "send":
       await send(name, key);
       return undefined;
     case "reference":
-      return claim.reference(name);
+      return requireClaim(req?.idempotency).reference(name);
     case "call":
-      return claim.callOnce(pool, name, {
-        run: (reference) => send("charge", key, reference),
-        recover: (reference) => send("find", key, reference),
-        rerunAfter: req.get("X-Rerun-After") ? Number(req.get("X-Rerun-After")) : undefined,
+    case "mail":
+      return steps.callOnce(pool, name, {
+        run: (reference) => send(action === "call" ? "charge" : "mail", key, reference),
+        recover: (reference) => send(action === "call" ? "find" : "inbox", key, reference),
+        rerunAfter: req?.get("X-Rerun-After") ? Number(req.get("X-Rerun-After")) : undefined,
         starvationTimeout: STARVATION_TIMEOUT_MS ? Number(STARVATION_TIMEOUT_MS) : undefined,
       });
+    case "ignore":
+      return perform(caller, name, held).catch(() => undefined);
     case "once":
+    case "undo":
       return transaction(pool, async (tx) => {
-        const result = await claim.once(tx, name, async (tx) => {
+        const result = await steps.once(tx, name, async (tx) => {
           await send("begun", key);
           const order = await insert(tx, key);
           await send("written", key);
           return order;
         });
         await send("finished", key);
+        if (action === "undo") {
+          await tx.query("ROLLBACK");
+        }
         return result;
       });
     case "insert":
@@ -101,6 +114,22 @@ async function insertFenced(resource: string, key: string): Promise<unknown> {
   }
 }
 
+const checkout = new Resumable("checkout", (steps, input: { steps: string }) => performAll({ steps }, input.steps), {
+  delay: Number(RESUME_DELAY_MS),
+});
+
+async function handle(req: Request): Promise<unknown[]> {
+  const actions = req.get("X-Steps") ?? "";
+  if (req.get("X-Runs") === undefined) {
+    return performAll({ steps: requireClaim(req.idempotency), req }, actions);
+  }
+  const run = () => checkout.run(req.idempotency, pool, { steps: actions });
+  for (let runs = Number(req.get("X-Runs")); runs > 1; runs--) {
+    await run().catch(console.error);
+  }
+  return run();
+}
+
 const protect = idempotency({
   scope: (req) => req.get("X-User") ?? "",
   lease: LEASE,
@@ -114,7 +143,7 @@ const app = express();
 app.post("/checkout", protect, express.json(), async (req, res) => {
   try {
     const cancellation = req.get("X-Cancel") === undefined ? [] : [send("cancel", requireClaim(req.idempotency).key)];
-    const results = await Promise.race([performAll(req), ...cancellation]);
+    const results = await Promise.race([handle(req), ...cancellation]);
     if (Array.isArray(results)) {
       res.status(Number(req.get("X-Status") ?? 201)).json(results);
     } else {
@@ -127,6 +156,7 @@ app.post("/checkout", protect, express.json(), async (req, res) => {
     res.status(402).type("text").send(String(error));
   }
 });
+app.post("/resume", async (_req, res) => void res.json(await checkout.resume(pool)));
 app.use(idempotencyErrors(), report);
 
 const server = app.listen(0, "127.0.0.1", () => {

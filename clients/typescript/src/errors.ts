@@ -212,11 +212,14 @@ export class InFlight extends ClaimlockError {
   }
 }
 
-/** The outcome of a `callOnce` is unknown; see `cause`, if any. A retry with the same key looks it up. */
+/**
+ * The outcome of a `callOnce` is unknown, or a resumable function is unfinished; see `cause`, if any. A retry with the
+ * same key looks the call up, or continues the function.
+ */
 export class CallPending extends InFlight {
   override name = "CallPending";
   override readonly nothingHappened: boolean = false;
-  /** The call's reference, which is its `id` in the view `claimlock_pending`. */
+  /** The call's `id` in the view `claimlock_pending`, or the function's in `claimlock_unfinished`. */
   readonly reference: string;
 
   constructor(name: string, reference: string, options: { cause?: unknown } = {}) {

@@ -1,9 +1,11 @@
 /**
- * Test helpers: a real server with an embedded store, a fault-injection proxy, and deterministic tokens.
+ * Test helpers: a real server with an embedded store, a fault-injection proxy, deterministic tokens, and rehearsals of
+ * resumable functions.
  *
  * @packageDocumentation
  */
 export { TestProxy } from "./testing/proxy.js";
+export { type Rehearsal, type RehearsalOptions, rehearse } from "./testing/rehearse.js";
 export {
   type ServiceOptions,
   startClaimlock,

@@ -24,6 +24,7 @@ interface InvocationContext {
   readonly source: ConnectionSource;
   readonly starvationTimeout: number | undefined;
   readonly lateWrites: LateWrites;
+  readonly isResumed: boolean;
   checkLease(): void;
 }
 
@@ -130,7 +131,8 @@ export class Invocation {
       return;
     }
     const write: LateWrite = { reference, send, report: (last) => this.#reportUnsent(last) };
-    if (source.isPool) {
+    // A resumer has no `close` at which to report the write, so its process may exit without notice.
+    if (source.isPool && !this.#context.isResumed) {
       lateWrites.add(write, source, error);
     } else {
       write.report(error);

@@ -1,4 +1,5 @@
 import { parse, stringify } from "../util/extended-json.js";
+import { invalid } from "../util/invalid-argument.js";
 
 /** A step's result as it is stored. */
 export interface StoredResult {
@@ -19,6 +20,18 @@ export async function encode<T>(value: T): Promise<{ result: string; types: stri
   const { text, isPlain } = stringify(value);
   const stored = { result: await text, types: isPlain ? "" : EXTENDED };
   return { ...stored, decoded: decode(stored) };
+}
+
+/** A resumable function's input has no `types`, so that every language can read it. */
+export async function encodeInput(input: unknown): Promise<string> {
+  const refusal = "cannot be stored as plain JSON";
+  const { result, types } = await encode(input).catch((error) => {
+    throw invalid("input", `${refusal}: ${Object(error).message}`);
+  });
+  if (types !== "") {
+    throw invalid("input", `${refusal}: it is undefined, or contains a value such as a bigint, a Map or NaN`);
+  }
+  return result;
 }
 
 /** Ignores the `types` of other languages. */

@@ -1,10 +1,21 @@
 /** The statements and errors of the protocol in docs/internals/step-protocol.md. */
-import { ClaimlockError } from "../errors.js";
+import { ClaimlockError, InFlight, Mismatch } from "../errors.js";
+import { hashParts } from "../idempotency/downstream-key.js";
 import { toWire } from "../util/time.js";
 import { diagnosticsOf } from "./diagnostics.js";
 import type { SqlExecutor } from "./types.js";
 
 export const SCHEMA_VERSION = 1;
+export const RESUMABLE_SCHEMA_VERSION = 2;
+
+/** The `step` parameter, with the members that the client itself reads. */
+export interface StepArguments {
+  readonly claim: string;
+  readonly request: string;
+  readonly scope: string;
+  readonly key: string;
+  readonly [member: string]: unknown;
+}
 
 /** Gives the errors for the SQLSTATEs that only some callers expect. */
 type Refusals = Readonly<Record<string, (message: string) => Error>>;
@@ -63,6 +74,21 @@ export class Sql {
         return this.#refusals[code]?.(message) ?? cause;
     }
   }
+}
+
+export function bind(step: StepArguments): StepCall {
+  const text = JSON.stringify(step);
+  const refusals = { CL010: () => new Mismatch(step.key, ""), "55P03": () => inFlight(step.key) };
+  return (connection, name, ...parameters) => new Sql(connection, refusals).call(name, text, ...parameters);
+}
+
+export function referenceOf(identity: Uint8Array, name: string): string {
+  return hashParts(["claimlock-reference-1", identity, name]).slice(0, 32);
+}
+
+export function inFlight(key: string): InFlight {
+  // Unlike a refused claim, this ends work that has started.
+  return Object.assign(new InFlight(key, { retryAfter: 1000, leaseLeft: 0 }), { nothingHappened: false });
 }
 
 export function warn(message: string, cause?: unknown): void {

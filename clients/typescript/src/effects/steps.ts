@@ -1,8 +1,6 @@
 import { randomUUID } from "node:crypto";
-import { CallPending, ClaimlockError, InFlight, Mismatch } from "../errors.js";
-import { hashParts } from "../idempotency/downstream-key.js";
+import { CallPending, ClaimlockError, Mismatch } from "../errors.js";
 import { effectOfFailure } from "../idempotency/effect.js";
-import type { LeaseRenewer } from "../lease/renewer.js";
 import { checkWork } from "../util/check-work.js";
 import { invalid } from "../util/invalid-argument.js";
 import { diagnosticsOf } from "./diagnostics.js";
@@ -12,7 +10,16 @@ import type { LateWrites } from "./late-writes.js";
 import { inTransaction } from "./pg-guard.js";
 import { sourceOf } from "./pools.js";
 import { decode, encode, type Replay } from "./result.js";
-import { olderServer, SCHEMA_VERSION, Sql, type StepCall, warn, wholeMilliseconds } from "./sql.js";
+import {
+  bind,
+  inFlight,
+  olderServer,
+  referenceOf,
+  type StepArguments,
+  type StepCall,
+  warn,
+  wholeMilliseconds,
+} from "./sql.js";
 import {
   type Database,
   type ExternalCall,
@@ -22,18 +29,17 @@ import {
   type TransactionOptions,
 } from "./types.js";
 
-const RETRY = { retryAfter: 1000, leaseLeft: 0 };
-
-export interface ClaimGrant {
-  readonly scope: string;
-  readonly key: string;
-  readonly identity: Uint8Array | undefined;
-  readonly requestDigest: Uint8Array | undefined;
-  readonly retention: number;
-  readonly renewer: LeaseRenewer;
+/** What steps need from their claim, or from a resumer. */
+export interface StepContext {
+  /** The arguments that all of the steps share. */
+  readonly step: StepArguments;
   readonly lateWrites: LateWrites;
+  checkLease(): void;
   onPending(error: CallPending): void;
 }
+
+/** Runs a resumable function. It calls `start` before the function, and `discard` if the function has not begun. */
+export type FunctionBody<T> = (context: StepContext, progress: { start(): void; discard(): void }) => Promise<T>;
 
 /** Why a claim must not be completed. */
 export interface Unresolved {
@@ -51,20 +57,21 @@ interface Step {
 
 /** Runs the steps of one grant, and tracks those whose outcome it does not know. */
 export class StepRunner implements Steps {
-  readonly #grant: ClaimGrant;
-  readonly #attempt = randomUUID();
+  readonly #context: StepContext;
+  /** The resumable functions that are running or have returned. */
+  readonly #functions = new Set<string>();
   readonly #unresolved = new Set<Step>();
   #hasRunCallback = false;
 
-  constructor(grant: ClaimGrant) {
-    this.#grant = grant;
+  constructor(context: StepContext) {
+    this.#context = context;
   }
 
   /** `cause` is the error, if any, with which the work has ended. */
   unresolved(cause?: unknown): Unresolved | undefined {
     const errors = Array.from(this.#unresolved, ({ name, failure }) => {
       const message = `the work ended while step ${JSON.stringify(name)} was running: await every step`;
-      return failure ? failure.error : Object.assign(this.#inFlight(), { message, cause });
+      return failure ? failure.error : Object.assign(inFlight(this.#context.step.key), { message, cause });
     });
     if (errors.length === 0) {
       return undefined;
@@ -76,14 +83,14 @@ export class StepRunner implements Steps {
   }
 
   reference(name: string): string {
-    const { identity, requestDigest } = this.#grant;
+    const { claim, request } = this.#context.step;
     if (typeof name !== "string") {
       throw invalid("name", `expected a string, got ${typeof name}`);
     }
-    if (!identity?.length || !requestDigest?.length) {
+    if (!claim || !request) {
       throw olderServer("once, callOnce and reference");
     }
-    return hashParts(["claimlock-reference-1", identity, name]).slice(0, 32);
+    return referenceOf(Buffer.from(claim, "hex"), name);
   }
 
   once<D extends Database, T>(
@@ -104,7 +111,7 @@ export class StepRunner implements Steps {
         if (begun.action !== "run") {
           return decode<T>(begun);
         }
-        this.#checkLease();
+        this.#context.checkLease();
         this.#hasRunCallback = true;
         this.#resolve(step);
         const { result, types, decoded } = await encode<T>(await work(transaction));
@@ -116,10 +123,7 @@ export class StepRunner implements Steps {
 
   callOnce<T>(database: Database, name: string, call: ExternalCall<T>): Promise<T> {
     return this.#track(name, async (step) => {
-      if (typeof call?.recover !== "function") {
-        throw invalid("recover", "pass a function that looks up the reference, and returns its result or NOT_FOUND");
-      }
-      checkWork(call.run);
+      checkCall(call);
       const invocation = this.#invocation(database, name, call);
       let intent = await invocation.intend(0);
       if (intent.action === "recover") {
@@ -142,6 +146,26 @@ export class StepRunner implements Steps {
     });
   }
 
+  /** To the claim, a run of a resumable function is one step. */
+  runFunction<T>(name: string, body: FunctionBody<T>): Promise<T> {
+    return this.#track(name, async (step) => {
+      const context = { ...this.#context, step: this.#arguments(name) };
+      if (this.#functions.has(name)) {
+        throw invalid("run", `this attempt has already run ${JSON.stringify(name)}: call it again only after it fails`);
+      }
+      this.#functions.add(name);
+      const start = () => {
+        this.#hasRunCallback = true;
+      };
+      try {
+        return await body(context, { start, discard: () => this.#resolve(step) });
+      } catch (error) {
+        this.#functions.delete(name);
+        throw error;
+      }
+    });
+  }
+
   #invocation(database: Database, name: string, { rerunAfter, starvationTimeout }: ExternalCall<unknown>): Invocation {
     if (starvationTimeout !== undefined && !(typeof starvationTimeout === "number" && starvationTimeout > 0)) {
       throw invalid("starvationTimeout", `expected a positive number of milliseconds, got ${starvationTimeout}`);
@@ -153,8 +177,9 @@ export class StepRunner implements Steps {
       sql: this.#bind(name, { invocation: id, rerun_after_ms: wholeMilliseconds(rerunAfter, "rerunAfter") }),
       source: sourceOf(driverOf(database)),
       starvationTimeout,
-      lateWrites: this.#grant.lateWrites,
-      checkLease: () => this.#checkLease(),
+      lateWrites: this.#context.lateWrites,
+      isResumed: this.#context.step.is_resumed === true,
+      checkLease: this.#context.checkLease,
     });
   }
 
@@ -223,36 +248,12 @@ export class StepRunner implements Steps {
     }
   }
 
+  #arguments(name: string): StepArguments {
+    return { ...this.#context.step, id: this.reference(name), name };
+  }
+
   #bind(name: string, options: object): StepCall {
-    const { scope, key, identity = [], requestDigest = [], retention, renewer } = this.#grant;
-    const step = JSON.stringify({
-      version: SCHEMA_VERSION,
-      id: this.reference(name),
-      claim: Buffer.from(identity).toString("hex"),
-      request: Buffer.from(requestDigest).toString("hex"),
-      attempt: this.#attempt,
-      scope,
-      key,
-      name,
-      lease_ms: Math.ceil(renewer.lease),
-      retention_ms: Math.ceil(retention),
-      ...options,
-    });
-    const refusals = { CL010: () => new Mismatch(key, ""), "55P03": () => this.#inFlight() };
-    return (connection, sqlFunction, ...parameters) =>
-      new Sql(connection, refusals).call(sqlFunction, step, ...parameters);
-  }
-
-  #checkLease(): void {
-    const loss = this.#grant.renewer.whyNotHeld();
-    if (loss !== undefined) {
-      throw loss;
-    }
-  }
-
-  #inFlight(): InFlight {
-    // Unlike a refused claim, this ends work that has started.
-    return Object.assign(new InFlight(this.#grant.key, RETRY), { nothingHappened: false });
+    return bind({ ...this.#arguments(name), ...options });
   }
 
   #unstorable({ name }: Step, value: unknown, cause: unknown): ClaimlockError {
@@ -268,7 +269,14 @@ export class StepRunner implements Steps {
   #pending({ name }: Step, cause?: unknown): CallPending {
     const error = new CallPending(name, this.reference(name), { cause });
     warn(error.message, cause);
-    this.#grant.onPending(error);
+    this.#context.onPending(error);
     return error;
   }
+}
+
+export function checkCall(call: ExternalCall<unknown>): void {
+  if (typeof call?.recover !== "function") {
+    throw invalid("recover", "pass a function that looks up the reference, and returns its result or NOT_FOUND");
+  }
+  checkWork(call.run);
 }

@@ -100,6 +100,17 @@ export interface Steps {
   callOnce<T>(database: Database, name: string, call: ExternalCall<T>): Promise<T>;
 }
 
+/** The steps of a resumable function. Await each before the next, commit it, and let its errors propagate. */
+export interface ResumableSteps extends Pick<Steps, "once" | "callOnce"> {
+  /** The key of the request that started the function. */
+  readonly key: string;
+  /** The scope of that key. */
+  readonly scope: string;
+}
+
+/** The code of a resumable function. It may run many times, also concurrently, so every effect belongs in a step. */
+export type ResumableWork<Input, Result> = (steps: ResumableSteps, input: Input) => PromiseLike<Result> | Result;
+
 /** Protects a transaction against stale lock holders. Requires server version 0.4.0. */
 export interface Fence {
   /**

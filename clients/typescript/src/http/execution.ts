@@ -41,7 +41,7 @@ export class Execution<R> {
   readonly #guard: Guard<R>;
   readonly #keyed: KeyedRequest<R>;
   /** A mocked client's claim lacks the internal members. */
-  readonly #claim: Claim & Partial<Pick<HeldClaim, "unresolved" | "onPending">>;
+  readonly #claim: Claim & Partial<Pick<HeldClaim, "unresolved" | "onPending" | "runFunction">>;
   readonly #acceptEncoding: readonly string[];
   readonly #url: string;
   readonly #routers: IncomingRequest["isRouted"][];
@@ -78,6 +78,9 @@ export class Execution<R> {
     claim.reference = this.#tracked(claim.reference);
     claim.once = this.#tracked(claim.once);
     claim.callOnce = this.#tracked(claim.callOnce);
+    if (this.#claim.runFunction !== undefined) {
+      this.#claim.runFunction = this.#tracked(this.#claim.runFunction) as HeldClaim["runFunction"];
+    }
     this.#claim.onPending = (error) => guard.callHook(guard.options.onStoreError, keyed, "in-flight", error);
     this.#reads = watchReads(claim);
   }

@@ -1,6 +1,8 @@
+import { randomUUID } from "node:crypto";
 import { create } from "@bufbuild/protobuf";
 import { type Context, detachLease, timeLeft } from "../context.js";
-import { StepRunner, type Unresolved } from "../effects/steps.js";
+import { SCHEMA_VERSION } from "../effects/sql.js";
+import { type FunctionBody, StepRunner, type Unresolved } from "../effects/steps.js";
 import type { Database, ExternalCall, TransactionOptions } from "../effects/types.js";
 import { type CallPending, ClaimlockError, LeaseLost } from "../errors.js";
 import {
@@ -295,16 +297,32 @@ export class HeldClaim implements Claim {
     return this.#steps.callOnce(database, name, call);
   }
 
+  /** For `Resumable.run`, which may belong to another copy of this package. */
+  async runFunction<T>(name: string, body: FunctionBody<T>): Promise<T> {
+    this.#checkNotCompleting();
+    return this.#steps.runFunction(name, body);
+  }
+
   /** Created on first use, because most claims have no steps. */
   get #steps(): StepRunner {
     this.#runner ??= new StepRunner({
-      scope: this.#name.scope,
-      key: this.#name.key,
-      identity: this.#granted.identity,
-      requestDigest: this.#granted.requestDigest,
-      retention: this.#retention,
-      renewer: this.#lease.renewer,
+      step: {
+        version: SCHEMA_VERSION,
+        claim: Buffer.from(this.#granted.identity ?? []).toString("hex"),
+        request: Buffer.from(this.#granted.requestDigest ?? []).toString("hex"),
+        attempt: randomUUID(),
+        scope: this.#name.scope,
+        key: this.#name.key,
+        lease_ms: Math.ceil(this.#lease.renewer.lease),
+        retention_ms: Math.ceil(this.#retention),
+      },
       lateWrites: this.#context.lateWrites,
+      checkLease: () => {
+        const loss = this.#lease.renewer.whyNotHeld();
+        if (loss !== undefined) {
+          throw loss;
+        }
+      },
       onPending: (error) => this.onPending?.(error),
     });
     return this.#runner;

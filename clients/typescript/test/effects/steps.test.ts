@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { transaction } from "../../conformance/transaction.js";
 import { fence } from "../../src/effects/fence.js";
-import { type ClaimGrant, StepRunner } from "../../src/effects/steps.js";
+import { type StepContext, StepRunner } from "../../src/effects/steps.js";
 import { type Fence, requireClaim, type SqlExecutor } from "../../src/effects.js";
 import { CallPending, type Claim, InFlight, LeaseLost, NoEffect, Uncertain } from "../../src/index.js";
 import { unique } from "../support.js";
@@ -142,7 +142,7 @@ test("idleTimeout applies to the transaction", async () => {
 
 test("an older server is refused", async () => {
   const refusal = { kind: "UNIMPLEMENTED", message: /0\.4\.0/ };
-  await assert.rejects(new StepRunner({ identity: new Uint8Array() } as ClaimGrant).once(pool, "a", never), refusal);
+  await assert.rejects(new StepRunner({ step: { claim: "" } } as StepContext).once(pool, "a", never), refusal);
   await assert.rejects(fence(pool, [{ tenant: "" } as never]), refusal);
 });
 

@@ -1,0 +1,225 @@
+import { decode, encode, encodeInput, type StoredResult } from "../effects/result.js";
+import type { Resumable } from "../effects/resumable.js";
+import { runSteps } from "../effects/run.js";
+import { referenceOf } from "../effects/sql.js";
+import { checkCall } from "../effects/steps.js";
+import { type ExternalCall, NOT_FOUND } from "../effects/types.js";
+import { ClaimlockError, NoEffect } from "../errors.js";
+
+/** The database's limit for an input or a result. */
+const MAX_BYTES = 65_536;
+/** Ends a function that retries forever, or that has more steps in each run. */
+const MAX_STEPS = 500;
+
+/** Options for {@link rehearse}. */
+export interface RehearsalOptions {
+  /** With false, the function runs once, without interruptions. Default: true. */
+  interrupt?: boolean | undefined;
+  /** The value of `steps.key`. Default: `rehearsal`. */
+  key?: string | undefined;
+  /** The value of `steps.scope`. Default: empty. */
+  scope?: string | undefined;
+}
+
+/** What {@link rehearse} has observed. */
+export interface Rehearsal<Result> {
+  /** The function's result, as `run` would return it. */
+  readonly result: Result;
+  /** The names of its steps, in order. */
+  readonly steps: string[];
+  /** The calls that a resumer could start: all but the function's first step. The payment must not be one of them. */
+  readonly resumerCalls: string[];
+}
+
+/**
+ * Plays one request on in-memory steps. It interrupts the function at each point where a process could crash, and runs
+ * it again. Afterwards, assert that each of your fakes saw one effect. Transactions and pools are passed on unused.
+ *
+ * @throws ClaimlockError of kind `INVALID` if the function breaks a rule. Other errors propagate unchanged.
+ */
+export async function rehearse<Input, Result>(
+  resumable: Resumable<Input, Result>,
+  input: Input,
+  { interrupt = true, key = "rehearsal", scope = "" }: RehearsalOptions = {},
+): Promise<Rehearsal<Result>> {
+  const text = checkSize(await encodeInput(input), "the input");
+  const history: History = { key, scope, interrupt, steps: [], tried: new Set() };
+  for (;;) {
+    const stored = await new RehearsedRun(history).play(resumable, text);
+    if (stored !== undefined) {
+      const resumerCalls = history.steps.filter(({ isCall }, index) => isCall && index > 0).map(({ name }) => name);
+      return { result: decode(stored), steps: history.steps.map(({ name }) => name), resumerCalls };
+    }
+  }
+}
+
+interface Step {
+  readonly name: string;
+  readonly isCall: boolean;
+  isSent?: boolean;
+  stored?: (StoredResult & { readonly by: RehearsedRun }) | undefined;
+}
+
+/** What outlives a run. `tried` has the boundaries at which a run was interrupted. */
+type History = Readonly<{ key: string; scope: string; interrupt: boolean; steps: Step[]; tried: Set<string> }>;
+
+class RehearsedRun {
+  readonly #history: History;
+  /** The index of the next step. */
+  #position = 0;
+  #uses = 0;
+  #isInterrupted = false;
+  #hasOnceFailed = false;
+  /** Kept, because the function may catch it. */
+  #mistake: ClaimlockError | undefined;
+  #stop: (error: unknown) => void = () => {};
+
+  constructor(history: History) {
+    this.#history = history;
+  }
+
+  /** Returns undefined if the run was interrupted. */
+  async play<Input, Result>(resumable: Resumable<Input, Result>, input: string): Promise<StoredResult | undefined> {
+    const { key, scope, steps } = this.#history;
+    const onSwallowed = (name: string, error: unknown) =>
+      this.#fail(
+        `the error of step "${name}" was swallowed: let it propagate, and return a decline as a result`,
+        error,
+      );
+    const running = runSteps({ key, scope, next: () => this, onSwallowed }, (steps) =>
+      resumable.work(steps, JSON.parse(input)),
+    );
+    try {
+      const { result } = await Promise.race([running, new Promise<never>((_, reject) => (this.#stop = reject))]);
+      if (this.#position < steps.length) {
+        this.#varies("returned");
+      }
+      const stored = await this.#encode(result, "the function's result");
+      this.#boundary("return");
+      return stored;
+    } catch (error) {
+      // The function may have wrapped the interruption in an error of its own.
+      if (this.#mistake !== undefined || !this.#isInterrupted) {
+        throw this.#mistake ?? error;
+      }
+      return undefined;
+    }
+  }
+
+  async once<D, T>(transaction: D, name: string, work: (transaction: D) => PromiseLike<T> | T): Promise<T> {
+    const step = await this.#reach(name, false);
+    try {
+      step.stored ??= await this.#encode(await work(transaction), `the result of step "${name}"`);
+    } catch (error) {
+      this.#hasOnceFailed = true;
+      throw error;
+    }
+    this.#position++;
+    return decode(step.stored);
+  }
+
+  async callOnce<T>(_database: unknown, name: string, call: ExternalCall<T>): Promise<T> {
+    checkCall(call);
+    const step = await this.#reach(name, true);
+    this.#position++;
+    step.stored ??= await this.#encode(await this.#call(step, call), `the result of step "${name}"`);
+    return decode(step.stored);
+  }
+
+  async #call(step: Step, call: ExternalCall<unknown>): Promise<unknown> {
+    const reference = referenceOf(Buffer.from(JSON.stringify([this.#history.scope, this.#history.key])), step.name);
+    if (step.isSent) {
+      const found = (await call.recover(reference)) ?? NOT_FOUND;
+      return found === NOT_FOUND ? this.#fail(`recover of step "${step.name}" did not find the call`) : found;
+    }
+    step.isSent = true;
+    try {
+      const result = await call.run(reference);
+      // The next run gets its result from `recover`, which would hide a mistake in this one.
+      await this.#encode(result, `the result of step "${step.name}"`);
+      this.#boundary(`after ${step.name}`);
+      return result;
+    } catch (error) {
+      if (error instanceof NoEffect) {
+        step.isSent = false;
+        this.#position--;
+      }
+      throw error;
+    }
+  }
+
+  async #reach(name: string, isCall: boolean): Promise<Step> {
+    const { steps, tried } = this.#history;
+    this.#isInterrupted = false;
+    if (++this.#uses > MAX_STEPS) {
+      this.#stop(new ClaimlockError("INVALID", `a run has used more than ${MAX_STEPS} steps`));
+      // The function might catch an error and go on.
+      await new Promise(() => {});
+    }
+    const earlier = steps.findIndex((step) => step.name === name);
+    if (earlier >= 0 && earlier < this.#position) {
+      this.#rollBack(earlier, name);
+    }
+    if (!tried.has("return")) {
+      steps[this.#position] ??= { name, isCall };
+    }
+    const step = steps[this.#position];
+    if (step?.name !== name || step.isCall !== isCall) {
+      return this.#varies(`used ${isCall ? "callOnce" : "once"} "${name}"`);
+    }
+    // Two consecutive `once` steps may share a transaction, which an interruption would roll back.
+    if (isCall || steps[this.#position - 1]?.isCall !== false) {
+      this.#boundary(`before ${name}`);
+    }
+    return step;
+  }
+
+  /** A name may be used again only if its transaction has failed, and is being retried. */
+  #rollBack(position: number, name: string): void {
+    const undone = this.#history.steps.slice(position, this.#position);
+    if (!this.#hasOnceFailed || undone.some(({ isCall }) => isCall)) {
+      this.#fail(`the name "${name}" is used twice: give each step its own name, and never retry around callOnce`);
+    }
+    for (const step of undone.filter(({ stored }) => stored?.by === this)) {
+      step.stored = undefined;
+    }
+    this.#position = position;
+    this.#hasOnceFailed = false;
+  }
+
+  #boundary(name: string): void {
+    const { interrupt, tried } = this.#history;
+    if (interrupt && !tried.has(name)) {
+      tried.add(name);
+      this.#isInterrupted = true;
+      throw new Error(`simulated crash (${name}): await every step, and let this error propagate`);
+    }
+  }
+
+  async #encode(value: unknown, subject: string): Promise<StoredResult & { by: RehearsedRun }> {
+    try {
+      const { result, types } = await encode(value);
+      return { result: checkSize(result, "it"), types, by: this };
+    } catch (error) {
+      return this.#fail(`${subject} cannot be stored: ${Object(error).message}`, error);
+    }
+  }
+
+  #varies(action: string): never {
+    const expected = this.#history.steps[this.#position];
+    const earlier = expected ? `used ${expected.isCall ? "callOnce" : "once"} "${expected.name}"` : "returned";
+    return this.#fail(`the steps vary between runs: one ${earlier} where the next ${action}`);
+  }
+
+  #fail(message: string, cause?: unknown): never {
+    this.#mistake ??= new ClaimlockError("INVALID", message, { cause });
+    throw this.#mistake;
+  }
+}
+
+function checkSize(json: string, subject: string): string {
+  if (Buffer.byteLength(json) > MAX_BYTES) {
+    throw new ClaimlockError("INVALID", `${subject} is larger than 64 KiB: use an ID`);
+  }
+  return json;
+}
