@@ -7,9 +7,9 @@ use clap::Args;
 use super::{Error, output};
 
 const HELP: &str = "\
-The clients' once, call_once and fence keep their records in your application's PostgreSQL \
-database. This SQL creates their tables and functions, and is safe to apply more than once. For \
-the ledger's schema, see claimlock migrate.
+The clients' once, call_once, fence and resumable functions keep their records in your \
+application's PostgreSQL database. This SQL creates their tables and functions, and is safe to \
+apply more than once. For the ledger's schema, see claimlock migrate.
 
 Examples:
   Add it to your migrations:

@@ -32,7 +32,8 @@ WITH claims AS (SELECT md5(n::text) AS claim FROM generate_series(1, %s) AS n), 
   SELECT claim, md5(claim), '', claim, 'charge', '', '1', 1, '' FROM claims
 )
 INSERT INTO claimlock_resumables (id, claim, name, step, input, steps, due_at, give_up_at)
-SELECT claim, claim, 'checkout', '{"delay_ms": 60000}', '{}', '{charge}', now() - interval '1 hour' * random(), 'infinity'
+SELECT claim, claim, 'checkout', '{"delay_ms": 60000}', '{}', '{charge}',
+  now() - interval '1 hour' * random(), 'infinity'
 FROM claims
 """
 # The clients' statements, and their numbers of parameters.

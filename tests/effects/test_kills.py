@@ -177,9 +177,7 @@ def test_nobody_retries(shop, postgres, database_url, resumers, capsys):
     lost = [key for key in counts if counts[key][0] != counts[key][1]]
     charged, listed = [key for key in counts if counts[key][0]], shop.unfinished(*counts)
     with capsys.disabled():
-        print(
-            f"\n{len(counts)} checkouts, {len(charged)} charged, {len(duplicated)} duplicated, {len(lost)} without an order"
-        )
+        print(f"\n{len(charged)} of {len(counts)} charged, {len(duplicated)} duplicated, {len(lost)} without an order")
         print(f"{len(faults.unsent())} calls for an operator; kills: {dict(faults.kills)}; {dict(faults.others)}")
     assert charged
     assert (duplicated, shop.provider.charged_by_resumers) == ([], [])

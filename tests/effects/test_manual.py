@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from contextlib import contextmanager
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
@@ -30,32 +31,33 @@ def insert_order(db, key):
     return db.execute("INSERT INTO orders (key) VALUES (%s) RETURNING id", [key]).fetchone()[0]
 
 
-def test_checkout(shop, key):
+def test_checkout(shop, key, monkeypatch):
     bank = Mock(**{"charge.side_effect": TimeoutError, "find.side_effect": [None, {"id": key, "paid": True}]})
-    names = {"bank": bank, "insert_order": insert_order, "DATABASE_URL": shop.database_url}
-    code = blocks(CHECKOUT, "python")[0]
-
-    def attempt():
-        try:
-            exec(code, names)
-        finally:
-            names["pool"].close()
-            names["call_pool"].close()
-
-    # The bank's response is lost, and its search does not show the charge at first.
-    for _ in range(2):
+    monkeypatch.setitem(sys.modules, "shop", module := ModuleType("shop"))
+    names = vars(module)
+    names |= {"bank": bank, "insert_order": insert_order, "DATABASE_URL": shop.database_url}
+    definition, request, resume, unit_test = blocks(CHECKOUT, "python")
+    exec(definition, names)
+    with module.pool, module.call_pool:
+        # The bank's response is lost, and its search does not show the charge at first.
         with pytest.raises(InFlight):
-            attempt()
-    for _ in range(2):
-        attempt()
-        assert shop.orders(key) == [{"order": names["done"].value}]
-    bank.charge.assert_called_once_with(4200, reference=bank.find.call_args.args[0])
+            exec(request, names)
+        shop.db.execute("UPDATE claimlock_resumables SET created_at = now() - interval '1 hour'")
+        for _ in range(2):
+            assert len(shop.column(*blocks(CHECKOUT, "sql"))) == 1
+            shop.make_due("order-1001")
+            exec(resume, names)
+        [order] = shop.orders(key)
+        exec(request, names)
+        assert (shop.orders(key), module.done.value) == ([order], order["order"])
+        bank.charge.assert_called_once_with(4200, reference=bank.find.call_args.args[0])
+        exec(unit_test + "test_checkout()", {})
 
 
 def test_fence(shop, key):
     with Claimlock() as client:
         names = {"client": client, "db": shop.db, "write_report": lambda db: insert_order(db, key)}
-        exec(blocks(CHECKOUT, "python")[1], names)
+        exec(*blocks("reference/steps.md", "python"), names)
     assert len(shop.orders(key)) == 1
     assert shop.column("SELECT resource FROM claimlock_fences WHERE tenant = %s", key) == ["nightly-report"]
 
