@@ -102,7 +102,7 @@ run: ##! Build and serve on an embedded Redis. ARGS go to `claimlock serve`.
 	@scripts/try-next.sh
 	@exec cargo run $(quick-build) --quiet -- serve $(ARGS)
 
-crash-demo: python-client ## Kill workers at random, and count duplicate charges with and without once and call_once.
+crash-demo: python-client ## Kill workers at random, and count duplicate charges and charges without an order.
 	@$(needs) build server postgresql
 	$(if $(CLAIMLOCK_BIN),,cargo build $(quick-build))
 	CLAIMLOCK_BIN=$(or $(CLAIMLOCK_BIN),target/release/claimlock) clients/python/.venv/bin/python examples/exactly-once/demo.py

@@ -1,4 +1,5 @@
-"""Compares a transaction that uses once with one that has the equivalent hand-written statements.
+"""Compares a transaction that uses once with one that has the equivalent hand-written statements, and a
+resumable checkout with the same bare steps.
 
 CLAIMLOCK_BIN=target/release/claimlock clients/python/.venv/bin/python benches/once/run.py [POSTGRES_OPTION...]
 """
@@ -14,7 +15,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import psycopg
-from claimlock import Claim, Claimlock, Request
+from claimlock import Claim, Claimlock, Request, Resumable, Steps
 from claimlock.testing import start_claimlock
 
 TRANSACTIONS = 3000
@@ -46,6 +47,25 @@ def timed(db: psycopg.Connection, work: Callable[[psycopg.Connection, Claim], No
     return (time.perf_counter() - start) * 1000
 
 
+def place_order(steps: Claim | Steps, _input: None = None) -> dict[str, int]:
+    """The provider responds at once, which is the worst case for the ratio."""
+    steps.call_once(db, "charge", run=lambda reference: reference, recover=lambda _reference: "found")
+    with db.transaction():
+        return steps.once(db, "order", insert_order)
+
+
+def checkout_time(handler: Callable[[Claim], object]) -> float:
+    start = time.perf_counter()
+    client.idempotent(Request(uuid4().hex), handler)
+    return (time.perf_counter() - start) * 1000
+
+
+def report(name: str, baseline: str, pairs: list[list[float]]) -> None:
+    ours, theirs = (statistics.median(times) for times in zip(*pairs, strict=True))
+    print(f"{name} {ours:.2f} ms, {baseline} {theirs:.2f} ms, ratio {ours / theirs:.2f}")
+
+
+checkout = Resumable("checkout", place_order)
 with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as postgres:
     assert postgres.stdout is not None
     url = postgres.stdout.readline().strip()
@@ -55,5 +75,6 @@ with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, t
             [client.idempotent(Request(uuid4().hex), partial(timed, db, work)).value for work in (once, hand_written)]
             for _ in range(TRANSACTIONS)
         ]
-ours, theirs = (statistics.median(times) for times in zip(*pairs, strict=True))
-print(f"once {ours:.2f} ms, hand-written {theirs:.2f} ms, ratio {ours / theirs:.2f}")
+        report("once", "hand-written", pairs)
+        handlers: list[Callable[[Claim], object]] = [lambda claim: checkout.run(claim, db, None), place_order]
+        report("resumable", "bare steps", [list(map(checkout_time, handlers)) for _ in range(TRANSACTIONS)])

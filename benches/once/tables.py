@@ -1,4 +1,4 @@
-"""Measures how the size of claimlock_effects affects each version of the application schema.
+"""Measures how the size of its tables affects each version of the application schema.
 
 clients/python/.venv/bin/python benches/once/tables.py
 """
@@ -67,6 +67,12 @@ with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, t
                 for name, query in QUERIES.items():
                     times[name] = statistics.median(milliseconds(db, query) for _ in range(9))
                 print(f"{rows} rows, schema {version}:", *(f"{name} {ms:.2f} ms" for name, ms in times.items()))
+        for functions in (5_000, 50_000):
+            reset(db, 20)
+            db.execute(SCHEMAS[2])
+            db.execute(SUPPORT["DUE"], [functions])
+            take = statistics.median(milliseconds(db, "SELECT claimlock_take('checkout')") for _ in range(999))
+            print(f"{functions} functions due: take {take:.2f} ms")
         for rows in (20, 2_000):
             for version, schema in SCHEMAS.items():
                 reset(db, rows)

@@ -1,4 +1,4 @@
-"""Kills workers at random, and counts the duplicates with and without once and call_once."""
+"""Kills workers at random, and counts the duplicates and the charges without an order."""
 
 import os
 import random
@@ -25,21 +25,21 @@ RESOLVE = """
 SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending
 WHERE age > interval '3 s' AND id NOT IN (SELECT reference FROM charges)
 """
+COUNTS = """
+SELECT (SELECT count(*) - count(DISTINCT key) FROM charges), (SELECT count(*) - count(DISTINCT key) FROM orders),
+  count(DISTINCT key) FILTER (WHERE key NOT IN (SELECT key FROM orders)), count(DISTINCT key)
+FROM charges
+"""
 
 
-def duplicates(db, table):
-    [(total, distinct)] = db.execute(f"SELECT count(*), count(DISTINCT key) FROM {table}")
-    assert distinct == ORDERS, f"{table} were lost"
-    return total - distinct
-
-
-def run(mode):
+def run(title, mode, retry):
+    """Returns the numbers of duplicates and of charges without an order."""
     with postgres() as url, start_claimlock() as server, psycopg.connect(url, autocommit=True) as db:
         db.execute(subprocess.check_output([find_binary(), "schema"], text=True) + TABLES)
-        command = [sys.executable, HERE / "worker.py", url, mode]
+        command = [sys.executable, HERE / "worker.py", url, mode, retry]
         environment = os.environ | {"CLAIMLOCK_ENDPOINT": server.endpoint}
         kills = resolved = 0
-        while db.execute("SELECT FROM queue").rowcount:
+        while db.execute("SELECT FROM queue UNION ALL SELECT FROM claimlock_unfinished").rowcount:
             with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as worker:
                 worker.stdout.readline()
                 time.sleep(random.uniform(0.1, 0.7))
@@ -47,12 +47,17 @@ def run(mode):
             assert worker.returncode <= 0, "the worker failed"
             kills += worker.returncode < 0
             resolved += db.execute(RESOLVE).rowcount
-        charges, orders = duplicates(db, "charges"), duplicates(db, "orders")
-    print(f"{mode} once and call_once: {ORDERS} orders, {kills} workers killed")
-    print(f"  {charges} duplicate charges, {orders} duplicate orders, {resolved} calls resolved by an operator")
-    return charges + orders
+        [(charges, orders, lost, charged)] = db.execute(COUNTS)
+    assert charged == ORDERS or (charged and retry == "no-retry"), "orders were not charged"
+    print(f"{title}: {ORDERS} orders, {kills} workers killed, {resolved} calls resolved by an operator")
+    print(f"  {charges} duplicate charges, {orders} duplicate orders, {lost} charges without an order")
+    return charges + orders, lost
 
 
-assert run("without") > 0
-assert run("with") == 0
+duplicates, lost = run("an idempotency key only, with retries", "plain", "retry")
+assert duplicates > 0 == lost
+assert run("steps, with retries", "steps", "retry") == (0, 0)
+duplicates, lost = run("steps, and nobody retries", "steps", "no-retry")
+assert duplicates == 0 < lost
+assert run("a resumable function, and nobody retries", "resumable", "no-retry") == (0, 0)
 print("as it should be")

@@ -1,11 +1,11 @@
-"""Charges and records each queued order: python worker.py DATABASE_URL with|without"""
+"""Charges and records each queued order: python worker.py DATABASE_URL plain|steps|resumable retry|no-retry"""
 
 import sys
 import time
 from contextlib import suppress
 
 import psycopg
-from claimlock import NOT_FOUND, Claim, Claimlock, InFlight, LeaseLost, Request
+from claimlock import NOT_FOUND, Claim, Claimlock, InFlight, LeaseLost, Request, Resumable, Steps
 from psycopg_pool import ConnectionPool
 
 
@@ -35,15 +35,15 @@ def receipt(order: int) -> str:
     return f"order {order}"
 
 
-def with_steps(claim: Claim) -> str:
-    charge = claim.call_once(
+def with_steps(steps: Claim | Steps) -> str:
+    charge = steps.call_once(
         calls,
         "charge",
-        run=lambda reference: bank.charge(claim.key, reference),
+        run=lambda reference: bank.charge(steps.key, reference),
         recover=lambda reference: bank.find(reference) or NOT_FOUND,
     )
     with db.transaction():
-        order = claim.once(db, "order", lambda tx: insert_order(tx, claim.key, charge), idle_timeout=60)
+        order = steps.once(db, "order", lambda tx: insert_order(tx, steps.key, charge), idle_timeout=60)
     return receipt(order)
 
 
@@ -51,13 +51,25 @@ def without_steps(claim: Claim) -> str:
     return receipt(insert_order(db, claim.key, bank.charge(claim.key)))
 
 
-url, mode = sys.argv[1:]
+# The delay is short so that the demo is too.
+checkout: Resumable[None, str] = Resumable("checkout", lambda steps, _input: with_steps(steps), delay=0.5)
+
+
+def resumable(claim: Claim) -> str:
+    return checkout.run(claim, calls, None)
+
+
+url, mode, retry = sys.argv[1:]
+handler = {"plain": without_steps, "steps": with_steps, "resumable": resumable}[mode]
 bank = Bank(url)
 # call_once gets a small pool of its own. The client closes first, because it may still have writes to finish.
 with ConnectionPool(url, min_size=1) as calls, Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
     print("ready", flush=True)
+    checkout.resume(calls)
     while row := db.execute("SELECT key FROM queue ORDER BY random() LIMIT 1").fetchone():
-        # The order stays queued for a retry.
+        # Otherwise the order stays queued until it has succeeded.
+        if retry == "no-retry":
+            db.execute("DELETE FROM queue WHERE key = %s", row)
         with suppress(InFlight, LeaseLost):
-            client.idempotent(Request(row[0], lease=1), with_steps if mode == "with" else without_steps)
+            client.idempotent(Request(row[0], lease=1), handler)
             db.execute("DELETE FROM queue WHERE key = %s", row)
