@@ -6,8 +6,12 @@ import io.claimlock.PoolWait.Patience;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Objects;
+import java.util.concurrent.ScheduledExecutorService;
 
-/** The database of one {@code callOnce}: a pool, a single connection or another executor. */
+/**
+ * The database of one {@code callOnce}, {@code run} or {@code resume}: a pool, a single connection
+ * or another executor.
+ */
 final class CallDatabase<X extends Exception> {
   /** A routing data source has chosen another database than it did for the intent. */
   static final class ReroutedException extends IllegalStateException {
@@ -16,13 +20,13 @@ final class CallDatabase<X extends Exception> {
     }
   }
 
-  private final Session session;
-  private final SqlExecutor<X> executor;
+  private final ScheduledExecutorService timer;
+  final SqlExecutor<X> executor;
   private final Thread caller = Thread.currentThread();
   private volatile String url;
 
-  CallDatabase(Session session, SqlExecutor<X> executor) {
-    this.session = session;
+  CallDatabase(ScheduledExecutorService timer, SqlExecutor<X> executor) {
+    this.timer = timer;
     this.executor = executor;
   }
 
@@ -36,6 +40,11 @@ final class CallDatabase<X extends Exception> {
     return executor instanceof CallPool pool ? pool.dataSource : executor.getClass();
   }
 
+  /** Calls one function, and waits for a pool until it is starved. */
+  JsonObject call(String function, String... parameters) throws X {
+    return use(Patience.UNTIL_STARVED, sql -> sql.call(function, parameters));
+  }
+
   /** Runs statements, on one connection if the executor is a pool. */
   @SuppressWarnings("unchecked") // For a pool, X is SQLException.
   JsonObject use(Patience patience, StepFunction<Sql<X>, JsonObject, X> statements) throws X {
@@ -44,7 +53,7 @@ final class CallDatabase<X extends Exception> {
     }
     var wait = new PoolWait(pool, patience);
     try {
-      Connection connection = wait.borrow(session.expiryTimer);
+      Connection connection = wait.borrow(timer);
       try {
         checkRoute(connection.getMetaData().getURL());
         return statements.apply(new Sql<>((SqlExecutor<X>) SqlExecutor.of(connection), true));

@@ -29,9 +29,9 @@ final class CallStep<T, X extends Exception> extends Step<T> {
 
   private long recordDeadline;
 
-  CallStep(Claim claim, SqlExecutor<X> executor, String name, StepCodec<T> codec) {
-    super(claim, name, codec);
-    database = new CallDatabase<>(claim.session, executor);
+  CallStep(StepContext context, SqlExecutor<X> executor, String name, StepCodec<T> codec) {
+    super(context, name, codec);
+    database = new CallDatabase<>(context.lateWrites().timer, executor);
   }
 
   T execute(
@@ -46,6 +46,7 @@ final class CallStep<T, X extends Exception> extends Step<T> {
         step.addProperty("rerun_after_ms", rerunAfter.toMillis());
       }
       arguments = step.toString();
+      requireNonNull(database.executor, "callOnce requires a database");
       requireNonNull(run, "callOnce requires run");
       requireNonNull(recover, "callOnce requires recover, which finds the call by its reference");
       JsonObject reply = intend(NO_TRY);
@@ -61,17 +62,14 @@ final class CallStep<T, X extends Exception> extends Step<T> {
       return switch (text(reply, "action")) {
         case "replay" -> resolve(reply);
         case "run" -> run(run, text(reply, "tries"));
-        default -> throw pending(null);
+        default -> throw pending("call", null);
       };
     } catch (Throwable e) {
-      // Whoever throws InterruptedException has cleared the flag.
-      if (e instanceof InterruptedException || e.getCause() instanceof InterruptedException) {
-        Thread.currentThread().interrupt();
-      }
+      restoreInterrupt(e);
       if (hasUnsentIntent) {
         withdraw(e);
       }
-      claim.steps.fail(this, e);
+      context.fail(this, e);
       throw e;
     }
   }
@@ -81,7 +79,7 @@ final class CallStep<T, X extends Exception> extends Step<T> {
     return database.use(
         Patience.UNTIL_STARVED,
         sql -> {
-          claim.session.lateWrites.sendNow(reference, sql);
+          context.lateWrites().sendNow(reference, sql);
           JsonObject reply;
           try {
             reply = sql.call("claimlock_intend", arguments, notFound);
@@ -104,9 +102,9 @@ final class CallStep<T, X extends Exception> extends Step<T> {
       if (Thread.currentThread().isInterrupted()) {
         throw Rpc.interrupted();
       }
-      checkLease();
+      context.checkLease();
     } catch (Throwable e) {
-      markUnsent(new CallDatabase<>(claim.session, sql.executor()), tries)
+      markUnsent(new CallDatabase<>(context.lateWrites().timer, sql.executor()), tries)
           .filter(failure -> !failure.equals(e))
           .ifPresent(e::addSuppressed);
       throw e;
@@ -114,17 +112,17 @@ final class CallStep<T, X extends Exception> extends Step<T> {
   }
 
   private Optional<T> recover(StepFunction<String, Optional<T>, ?> recover) {
-    claim.mayHaveEffect = true;
+    context.markEffect();
     try {
       return requireNonNull(recover.apply(reference), "recover returned null, not an Optional");
     } catch (Throwable e) {
       confine(e);
-      throw pending(e);
+      throw pending("call", e);
     }
   }
 
   private T run(StepFunction<String, T, ?> run, String tries) {
-    claim.mayHaveEffect = true;
+    context.markEffect();
     hasUnsentIntent = false;
     T value;
     try {
@@ -134,12 +132,12 @@ final class CallStep<T, X extends Exception> extends Step<T> {
       hasUnsentIntent = e.frees(this);
       Optional<Exception> failure = hasUnsentIntent ? markUnsent(database, tries) : Optional.of(e);
       if (failure.isPresent()) {
-        throw pending(failure.get());
+        throw pending("call", failure.get());
       }
-      claim.steps.resolve(this);
+      context.resolve(this);
       throw e;
     } catch (Throwable e) {
-      throw pending(e);
+      throw pending("call", e);
     }
     return record(tries, value);
   }
@@ -171,15 +169,13 @@ final class CallStep<T, X extends Exception> extends Step<T> {
         return;
       }
     }
-    claim.session.lateWrites.add(write, database, failure);
+    context.lateWrites().add(write, database, failure);
   }
 
   private T record(String tries, T value) {
     Stored stored;
     try {
-      stored = encode(value);
-      // A recorded result that cannot be decoded would fail every retry.
-      T unused = codec.decoder().apply(stored);
+      stored = encode(name, codec, value);
     } catch (Throwable e) {
       throw unstorable(value, e);
     }
@@ -188,7 +184,7 @@ final class CallStep<T, X extends Exception> extends Step<T> {
     } catch (Throwable e) {
       // The result is too large, or is not valid JSON text.
       boolean isRefused = Sql.state(e).equals("CL011") || Sql.state(e).startsWith("22");
-      throw isRefused ? unstorable(value, e) : pending(e);
+      throw isRefused ? unstorable(value, e) : pending("call", e);
     }
   }
 
@@ -209,9 +205,9 @@ final class CallStep<T, X extends Exception> extends Step<T> {
         }
         if (database.isBound()
             || Sql.isCancellation(e)
-            || claim.session.isClosing()
+            || context.lateWrites().isClosing.getAsBoolean()
             || now() > recordDeadline) {
-          claim.session.lateWrites.add(write, database, e);
+          context.lateWrites().add(write, database, e);
           throw e;
         }
         Uninterruptibles.sleepUninterruptibly(Durations.backoff(failures, SECOND / 2), NANOSECONDS);
@@ -230,11 +226,5 @@ final class CallStep<T, X extends Exception> extends Step<T> {
             cause);
     Session.LOG.log(Level.ERROR, error.getMessage(), cause);
     return error;
-  }
-
-  private CallPendingException pending(Throwable cause) {
-    var pending = new CallPendingException(name, reference, cause);
-    Session.LOG.log(Level.WARNING, pending.getMessage(), cause);
-    return pending;
   }
 }

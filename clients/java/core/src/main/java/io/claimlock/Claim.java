@@ -19,8 +19,6 @@ import io.claimlock.v1.KeepAliveRequest;
 import io.claimlock.v1.LeaseOverPolicy;
 import io.claimlock.v1.LeaseRef;
 import io.claimlock.v1.StoredResponse;
-import java.sql.Connection;
-import java.sql.SQLException;
 import java.time.Duration;
 import java.util.HexFormat;
 import java.util.Optional;
@@ -30,10 +28,9 @@ import java.util.concurrent.CopyOnWriteArraySet;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.Stream;
-import javax.sql.DataSource;
 
 /** A granted idempotency key. Do the work, call {@link #complete}, and always close the claim. */
-public final class Claim extends Lease implements ClaimResult {
+public final class Claim extends Lease implements ClaimResult, Steps {
   /** Whether the work of an abandoned claim may have had side effects. */
   public enum Effect {
     /** It had none. The key is free, even for a different request. */
@@ -58,7 +55,7 @@ public final class Claim extends Lease implements ClaimResult {
 
   private static final Duration DEFAULT_RETENTION = Duration.ofDays(1);
 
-  final Steps steps = new Steps();
+  final ClaimSteps steps = new ClaimSteps(this);
 
   /** Whether this attempt has run a step's callback, saved a checkpoint or derived an ID. */
   volatile boolean mayHaveEffect;
@@ -128,8 +125,14 @@ public final class Claim extends Lease implements ClaimResult {
     };
   }
 
+  @Override
   public String key() {
     return request.getKey();
+  }
+
+  @Override
+  public String scope() {
+    return request.getScope();
   }
 
   /** The attempt number, starting at 1. */
@@ -199,108 +202,7 @@ public final class Claim extends Lease implements ClaimResult {
    */
   public String reference(String name) {
     mayHaveEffect = true;
-    return referenceOf(name);
-  }
-
-  /**
-   * Runs a step in a JDBC transaction, and gives the work a connection that refuses statements
-   * after that transaction has ended. See the full form.
-   */
-  public <T, E extends Exception> T once(
-      Connection transaction, String name, StepCodec<T> codec, StepFunction<Connection, T, E> work)
-      throws SQLException, E {
-    return once(transaction, name, codec, work, null);
-  }
-
-  /** Runs a step in a JDBC transaction, with an idle timeout. See the full form. */
-  public <T, E extends Exception> T once(
-      Connection transaction,
-      String name,
-      StepCodec<T> codec,
-      StepFunction<Connection, T, E> work,
-      Duration idleTimeout)
-      throws SQLException, E {
-    var step = new OnceStep<>(this, SqlExecutor.of(transaction), name, codec);
-    return step.execute(() -> work.apply(StepConnection.wrap(transaction, step)), idleTimeout);
-  }
-
-  /** Runs a step with the default idle timeout. See the full form. */
-  public <T, X extends Exception, E extends Exception> T once(
-      SqlExecutor<X> transaction, String name, StepCodec<T> codec, StepWork<T, E> work)
-      throws X, E {
-    return once(transaction, name, codec, work, null);
-  }
-
-  /**
-   * Commits the work's writes at most once for this key and name, and returns the same result to
-   * every attempt. The work must write only in this transaction. Commit it before the claim is
-   * completed, or roll it back if this throws.
-   *
-   * @param idleTimeout as in {@link Fenceable#fence(SqlExecutor, Duration)}
-   * @throws ClaimRejectedException if another attempt is in this step, or had a different request
-   * @throws LeaseLostException if the claim was lost before the work started
-   * @throws IllegalStateException outside a transaction, or if this attempt has used the name
-   */
-  public <T, X extends Exception, E extends Exception> T once(
-      SqlExecutor<X> transaction,
-      String name,
-      StepCodec<T> codec,
-      StepWork<T, E> work,
-      Duration idleTimeout)
-      throws X, E {
-    return new OnceStep<>(this, transaction, name, codec).execute(work, idleTimeout);
-  }
-
-  /** Records a call through a JDBC pool, and never reruns it. See the full form. */
-  public <T> T callOnce(
-      DataSource pool,
-      String name,
-      StepCodec<T> codec,
-      StepFunction<String, T, ?> run,
-      StepFunction<String, Optional<T>, ?> recover)
-      throws SQLException {
-    return callOnce(CallPool.of(pool), name, codec, run, recover);
-  }
-
-  /** Records a call through a pool with options, and never reruns it. See the full form. */
-  public <T> T callOnce(
-      CallPool pool,
-      String name,
-      StepCodec<T> codec,
-      StepFunction<String, T, ?> run,
-      StepFunction<String, Optional<T>, ?> recover)
-      throws SQLException {
-    return callOnce(pool, name, codec, run, recover, null);
-  }
-
-  /**
-   * Starts an external call at most once for this key and name, and returns the same result to
-   * every attempt. Both functions receive the {@link #reference}.
-   *
-   * <p>If this fails or is interrupted before {@code run} starts, or cannot record the result, the
-   * client keeps trying to store that in the background, for up to ten minutes.
-   *
-   * @param database commits each statement on the primary; usually a {@link CallPool}
-   * @param run makes the call. It returns a decline as a result, and throws {@link
-   *     NoEffectException} only if the call is certain to have done nothing.
-   * @param recover finds an earlier attempt's call. It returns empty only if the provider does not
-   *     know the reference, and throws if the lookup fails.
-   * @param rerunAfter the age at which a call that is not found runs again, or null for never. At
-   *     least the lease. A call that was delayed for longer happens twice.
-   * @throws CallPendingException if the call may have happened, and has no recorded result
-   * @throws IllegalStateException inside a transaction, if this attempt has used the name, or if
-   *     the result cannot be stored
-   * @throws CallException if the thread was interrupted before {@code run} started
-   */
-  public <T, X extends Exception> T callOnce(
-      SqlExecutor<X> database,
-      String name,
-      StepCodec<T> codec,
-      StepFunction<String, T, ?> run,
-      StepFunction<String, Optional<T>, ?> recover,
-      Duration rerunAfter)
-      throws X {
-    return new CallStep<>(this, database, name, codec).execute(run, recover, rerunAfter);
+    return referenceOf(identity(), name);
   }
 
   /**
@@ -329,22 +231,26 @@ public final class Claim extends Lease implements ClaimResult {
     }
   }
 
-  String referenceOf(String name) {
+  private String identity() {
     if (grant.getIdentity().isEmpty() || grant.getRequestDigest().isEmpty()) {
       throw new IllegalStateException(
           "once, callOnce and reference require server version 0.4.0 or newer");
     }
+    return HexFormat.of().formatHex(grant.getIdentity().toByteArray());
+  }
+
+  static String referenceOf(String hexIdentity, String name) {
+    var identity = ByteString.copyFrom(HexFormat.of().parseHex(hexIdentity));
     var label = ByteString.copyFromUtf8("claimlock-reference-1");
-    return digest(Stream.of(label, grant.getIdentity(), ByteString.copyFromUtf8(name)))
-        .substring(0, 32);
+    return digest(Stream.of(label, identity, ByteString.copyFromUtf8(name))).substring(0, 32);
   }
 
   /** The claim's part of a step's SQL parameter. */
-  JsonObject describe(Duration idleTimeout) {
+  JsonObject describe() {
     Duration retention =
         request.hasRetention() ? Durations.fromProto(request.getRetention()) : DEFAULT_RETENTION;
-    JsonObject step = Sql.arguments(this, idleTimeout);
-    step.addProperty("claim", HexFormat.of().formatHex(grant.getIdentity().toByteArray()));
+    JsonObject step = Sql.arguments(this, null);
+    step.addProperty("claim", identity());
     step.addProperty("request", HexFormat.of().formatHex(grant.getRequestDigest().toByteArray()));
     step.addProperty("scope", request.getScope());
     step.addProperty("key", key());

@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import com.google.common.collect.ArrayListMultimap;
 import com.google.common.collect.ListMultimap;
+import com.google.common.util.concurrent.Uninterruptibles;
 import io.claimlock.PoolWait.Patience;
 import java.lang.System.Logger.Level;
 import java.util.ArrayDeque;
@@ -11,9 +12,15 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.ThreadFactory;
+import java.util.function.BooleanSupplier;
 
-/** Retries a client's late writes after {@code callOnce} has ended, for as long as Complete. */
+/** Retries late writes after {@code callOnce} has ended, for as long as Complete. */
 final class LateWrites {
   private static final class Entry {
     final LateWrite write;
@@ -36,7 +43,12 @@ final class LateWrites {
     }
   }
 
-  private final Session session;
+  /** For resumers, which have no client. Its threads are daemons, and end when idle. */
+  static final LateWrites OF_RESUMERS = withoutClient();
+
+  final ScheduledExecutorService timer;
+  final BooleanSupplier isClosing;
+  private final Executor background;
   private final ListMultimap<String, Entry> byReference = ArrayListMultimap.create();
 
   /** Each pool's queue has one thread, so that an outage does not build a flood. */
@@ -44,8 +56,19 @@ final class LateWrites {
 
   private boolean isClosed;
 
-  LateWrites(Session session) {
-    this.session = session;
+  LateWrites(ScheduledExecutorService timer, Executor background, BooleanSupplier isClosing) {
+    this.timer = timer;
+    this.background = background;
+    this.isClosing = isClosing;
+  }
+
+  private static LateWrites withoutClient() {
+    ThreadFactory threads = Session.daemon("claimlock-resumer");
+    var timer = new ScheduledThreadPoolExecutor(1, threads);
+    timer.setRemoveOnCancelPolicy(true);
+    timer.setKeepAliveTime(Durations.SECOND, NANOSECONDS);
+    timer.allowCoreThreadTimeOut(true);
+    return new LateWrites(timer, Executors.newCachedThreadPool(threads), () -> false);
   }
 
   /** Takes over a write that has failed, or could not be tried. */
@@ -55,6 +78,10 @@ final class LateWrites {
       entry.report();
     } else {
       enqueue(entry);
+      // A resumer's process may exit at any time, and nothing would report the write then.
+      if (this == OF_RESUMERS) {
+        entry.report();
+      }
     }
   }
 
@@ -90,8 +117,8 @@ final class LateWrites {
     }
     byReference.put(entry.write.reference, entry);
     // Logging may block, which the timer must not.
-    Runnable expire = () -> session.listeners.execute(() -> giveUp(entry));
-    entry.expiry = session.expiryTimer.schedule(expire, Session.RETRY_TIME, NANOSECONDS);
+    Runnable expire = () -> background.execute(() -> giveUp(entry));
+    entry.expiry = timer.schedule(expire, Session.RETRY_TIME, NANOSECONDS);
     return true;
   }
 
@@ -110,7 +137,7 @@ final class LateWrites {
     Object pool = entry.database.poolKey();
     if (!queues.containsKey(pool)) {
       queues.put(pool, new ArrayDeque<>());
-      session.inBackground(() -> drain(pool));
+      background.execute(() -> drain(pool));
     }
     queues.get(pool).add(entry);
   }
@@ -131,7 +158,7 @@ final class LateWrites {
   private void drain(Object pool) {
     int failures = 0;
     for (Entry entry = dequeue(pool); entry != null; entry = dequeue(pool)) {
-      boolean isLastTry = session.isClosing();
+      boolean isLastTry = isClosing.getAsBoolean();
       try {
         send(entry.write, entry.database);
         remove(entry);
@@ -158,10 +185,10 @@ final class LateWrites {
   }
 
   private void pause(int failures) {
-    try {
-      session.pause(Durations.backoff(failures, Session.MAX_RETRY_DELAY));
-    } catch (CallException e) {
-      // The client is closing, so the last tries are due.
+    long end = Durations.now() + Durations.backoff(failures, Session.MAX_RETRY_DELAY);
+    // When the client closes, the last tries are due.
+    while (Durations.now() < end && !isClosing.getAsBoolean()) {
+      Uninterruptibles.sleepUninterruptibly(25 * Durations.MILLISECOND, NANOSECONDS);
     }
   }
 }

@@ -12,8 +12,8 @@ import java.time.Duration;
 final class OnceStep<T, X extends Exception> extends Step<T> {
   private final Sql<X> sql;
 
-  OnceStep(Claim claim, SqlExecutor<X> executor, String name, StepCodec<T> codec) {
-    super(claim, name, codec);
+  OnceStep(StepContext context, SqlExecutor<X> executor, String name, StepCodec<T> codec) {
+    super(context, name, codec);
     sql = new Sql<>(executor, true);
   }
 
@@ -27,18 +27,18 @@ final class OnceStep<T, X extends Exception> extends Step<T> {
         return resolve(reply);
       }
       hasBegun = true;
-      checkLease();
-      claim.mayHaveEffect = true;
-      claim.steps.resolve(this);
+      context.checkLease();
+      context.markEffect();
+      context.resolve(this);
       T value = work.run();
       sql.executor().flush();
-      Stored stored = encode(value);
+      Stored stored = encode(name, codec, value);
       T result = codec.decoder().apply(stored);
       sql.call("claimlock_finish", arguments, stored.json(), stored.types());
       return result;
     } catch (Throwable e) {
       confine(e);
-      claim.steps.fail(this, e);
+      context.fail(this, e);
       if (hasBegun && sql.executor() instanceof BoundExecutor<X> transaction) {
         transaction.onStepFailed();
       }

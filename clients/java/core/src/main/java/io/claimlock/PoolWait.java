@@ -180,7 +180,7 @@ final class PoolWait {
   }
 
   private String starvationMessage() {
-    return ("pool starvation: the pool made no progress for %d ms, so the call was not sent. Requests"
+    return ("pool starvation: the pool made no progress for %d ms, so nothing more was sent. Requests"
             + " may each hold a connection while waiting for another, as in a transaction or"
             + " with open-in-view. Give callOnce a separate pool; in Spring Boot, set"
             + " claimlock.call-pool-size and pass it the CallPool bean")

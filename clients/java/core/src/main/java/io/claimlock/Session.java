@@ -51,7 +51,7 @@ final class Session {
   final Rpc rpc;
   final KeepAlive keepAlive;
   final Set<Lease> leases = ConcurrentHashMap.newKeySet();
-  final LateWrites lateWrites = new LateWrites(this);
+  final LateWrites lateWrites;
 
   /** Not the renewal thread, so that a stalled renewal cannot delay the report of a loss. */
   final ScheduledExecutorService expiryTimer;
@@ -68,6 +68,7 @@ final class Session {
     tenant = settings.tenant;
     rpc = new Rpc(settings);
     expiryTimer = rpc.timer;
+    lateWrites = new LateWrites(expiryTimer, this::inBackground, this::isClosing);
     keepAlive = new KeepAlive(rpc);
   }
 
@@ -210,7 +211,7 @@ final class Session {
     return timer;
   }
 
-  private static ThreadFactory daemon(String name) {
+  static ThreadFactory daemon(String name) {
     return task -> {
       var thread = new Thread(task, name);
       thread.setDaemon(true);

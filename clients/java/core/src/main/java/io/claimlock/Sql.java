@@ -95,7 +95,9 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
       case "55P03" -> {
         if (isStep) {
           throw new ClaimRejectedException(
-              "another attempt is running this step; retry with the same key", Steps.IN_FLIGHT, e);
+              "another attempt is running this step; retry with the same key",
+              ClaimSteps.IN_FLIGHT,
+              e);
         }
       }
       case "CL012" ->
@@ -104,7 +106,8 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
       case "25P01" -> throw new IllegalStateException("fence needs an open transaction", e);
       case "42883", "42P01" ->
           throw new IllegalStateException(
-              "the Claimlock schema is missing: apply the output of `claimlock schema`", e);
+              "the Claimlock schema is missing or outdated: apply the output of `claimlock schema`",
+              e);
       default -> {}
     }
   }

@@ -6,58 +6,76 @@ import static java.util.Objects.requireNonNull;
 
 import com.google.gson.JsonObject;
 import io.claimlock.StepCodec.Stored;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 
-/** One use of {@code once} or {@code callOnce}. docs/internals/step-protocol.md specifies the protocol. */
+/**
+ * One use of {@code once}, {@code callOnce} or {@code run}. docs/internals/step-protocol.md
+ * specifies the protocol.
+ */
 abstract class Step<T> {
   final String name;
-  final Claim claim;
+  final StepContext context;
   final StepCodec<T> codec;
   String reference;
 
   /** The first parameter of the step's statements. */
   String arguments;
 
-  Step(Claim claim, String name, StepCodec<T> codec) {
-    this.claim = claim;
+  Step(StepContext context, String name, StepCodec<T> codec) {
+    this.context = context;
     this.name = name;
     this.codec = codec;
   }
 
   /** Registers the step as unresolved, and returns the arguments that all steps have. */
   final JsonObject start(Duration idleTimeout) {
-    String attempt = claim.steps.start(this);
+    JsonObject step = context.start(this);
     requireNonNull(codec, "a step requires a codec");
-    reference = claim.referenceOf(requireNonNull(name, "a step requires a name"));
-    JsonObject step = claim.describe(idleTimeout);
+    reference =
+        Claim.referenceOf(text(step, "claim"), requireNonNull(name, "a step requires a name"));
     step.addProperty("id", reference);
     step.addProperty("name", name);
-    step.addProperty("attempt", attempt);
-    return step;
-  }
-
-  final Stored encode(T value) {
-    Stored stored = codec.encoder().apply(value);
-    // The driver would replace the character, so a replay would differ.
-    if (!UTF_8.newEncoder().canEncode(stored.json())) {
-      throw new IllegalStateException("the result of \"" + name + "\" has an unpaired surrogate");
+    if (idleTimeout != null) {
+      step.addProperty("idle_timeout_ms", idleTimeout.toMillis());
     }
-    return stored;
+    return step;
   }
 
   final T resolve(JsonObject reply) {
     T result = codec.decoder().apply(new Stored(text(reply, "result"), text(reply, "types")));
-    claim.steps.resolve(this);
+    context.resolve(this);
     return result;
   }
 
-  final void checkLease() {
-    claim.steps.checkOpen();
-    if (!claim.renewer.clock.isHeld()) {
-      claim.checkHeld();
-      throw new LeaseLostException(
-          LeaseLostException.Reason.COMPLETED, "the claim is already completed");
+  /** Encodes the result of a step, and checks that it can be decoded, which every replay needs. */
+  static <T> Stored encode(String name, StepCodec<T> codec, T value) {
+    Stored stored = codec.encoder().apply(value);
+    // The driver would replace the character, so a replay would differ.
+    if (!UTF_8.newEncoder().canEncode(stored.json())) {
+      throw new IllegalStateException("the JSON of \"" + name + "\" has an unpaired surrogate");
     }
+    T unused = codec.decoder().apply(stored);
+    return stored;
+  }
+
+  /** Throwing InterruptedException clears the thread's interrupt flag, so this sets it again. */
+  static void restoreInterrupt(Throwable error) {
+    if (error instanceof InterruptedException || error.getCause() instanceof InterruptedException) {
+      Thread.currentThread().interrupt();
+    }
+  }
+
+  static RuntimeException unchecked(String name, Throwable error) {
+    return error instanceof RuntimeException unchecked
+        ? unchecked
+        : new IllegalStateException("step \"" + name + "\" failed: " + error, error);
+  }
+
+  final CallPendingException pending(String kind, Throwable cause) {
+    var pending = new CallPendingException(kind, name, reference, cause);
+    Session.LOG.log(Level.WARNING, pending.getMessage(), cause);
+    return pending;
   }
 
   /** Keeps a no-effect error from freeing the claim or an enclosing step. */

@@ -1,87 +1,129 @@
 package io.claimlock;
 
+import io.claimlock.Claim.StepFunction;
+import io.claimlock.Claim.StepWork;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.time.Duration;
-import java.util.Comparator;
-import java.util.HashSet;
-import java.util.LinkedHashMap;
-import java.util.Map;
 import java.util.Optional;
-import java.util.Set;
-import java.util.UUID;
+import javax.sql.DataSource;
 
-/** Tracks which steps of a claim are unresolved: this attempt does not know if they happened. */
-final class Steps {
-  static final ClaimResult IN_FLIGHT =
-      new ClaimResult.InFlight(Duration.ofSeconds(1), Duration.ZERO);
+/**
+ * Runs steps: named parts of the work of a {@link Claim} or a {@link Resumable} function, which are
+ * recorded in the application's PostgreSQL.
+ */
+public sealed interface Steps permits Claim, Run {
+  /** The idempotency key. */
+  String key();
 
-  private static final Comparator<RuntimeException> PRECEDENCE =
-      Comparator.comparing(Steps::isMismatch)
-          .thenComparing(e -> e instanceof CallPendingException)
-          .thenComparing(e -> e instanceof ClaimlockException);
+  /** The user or merchant who owns the key, or empty. */
+  String scope();
 
-  private final Set<Step<?>> running = new HashSet<>();
-  private final Map<String, RuntimeException> failures = new LinkedHashMap<>();
-  private String attempt;
-  private boolean isEnded;
-
-  /** Returns the ID of this attempt. */
-  synchronized String start(Step<?> step) {
-    checkOpen();
-    running.add(step);
-    if (attempt == null) {
-      attempt = UUID.randomUUID().toString();
-    }
-    return attempt;
+  /**
+   * Runs a step in a JDBC transaction, and gives the work a connection that refuses statements
+   * after that transaction has ended. See the full form.
+   */
+  default <T, E extends Exception> T once(
+      Connection transaction, String name, StepCodec<T> codec, StepFunction<Connection, T, E> work)
+      throws SQLException, E {
+    return once(transaction, name, codec, work, null);
   }
 
-  synchronized boolean wasUsed() {
-    return attempt != null;
+  /** Runs a step in a JDBC transaction, with an idle timeout. See the full form. */
+  default <T, E extends Exception> T once(
+      Connection transaction,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<Connection, T, E> work,
+      Duration idleTimeout)
+      throws SQLException, E {
+    var step = new OnceStep<>(context(), SqlExecutor.of(transaction), name, codec);
+    StepWork<T, E> guarded = () -> work.apply(StepConnection.wrap(transaction, step));
+    return context().<T, SQLException, E>track(name, () -> step.execute(guarded, idleTimeout));
   }
 
-  synchronized void checkOpen() {
-    if (isEnded) {
-      throw new LeaseLostException(
-          LeaseLostException.Reason.RELEASED, "the claim's work has already ended");
-    }
+  /** Runs a step with the default idle timeout. See the full form. */
+  default <T, X extends Exception, E extends Exception> T once(
+      SqlExecutor<X> transaction, String name, StepCodec<T> codec, StepWork<T, E> work)
+      throws X, E {
+    return once(transaction, name, codec, work, null);
   }
 
-  synchronized void resolve(Step<?> step) {
-    if (running.remove(step)) {
-      failures.remove(step.name);
-    }
+  /**
+   * Commits the work's writes at most once for this key and name, and returns the same result to
+   * every attempt. The work must write only in this transaction. Commit it before the claim is
+   * completed, or roll it back if this throws.
+   *
+   * @param idleTimeout as in {@link Fenceable#fence(SqlExecutor, Duration)}
+   * @throws ClaimRejectedException if another attempt is in this step, or had a different request
+   * @throws LeaseLostException if the claim was lost before the work started
+   * @throws IllegalStateException outside a transaction, or if this attempt has used the name
+   */
+  default <T, X extends Exception, E extends Exception> T once(
+      SqlExecutor<X> transaction,
+      String name,
+      StepCodec<T> codec,
+      StepWork<T, E> work,
+      Duration idleTimeout)
+      throws X, E {
+    var step = new OnceStep<>(context(), transaction, name, codec);
+    return context().<T, X, E>track(name, () -> step.execute(work, idleTimeout));
   }
 
-  /** Does nothing if the step was resolved first. */
-  synchronized void fail(Step<?> step, Throwable cause) {
-    if (running.remove(step)) {
-      keep(
-          step,
-          cause instanceof RuntimeException unchecked
-              ? unchecked
-              : new IllegalStateException("step \"" + step.name + "\" failed: " + cause, cause));
-    }
+  /** Records a call through a JDBC pool, and never reruns it. See the full form. */
+  default <T> T callOnce(
+      DataSource pool,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<String, T, ?> run,
+      StepFunction<String, Optional<T>, ?> recover)
+      throws SQLException {
+    return callOnce(pool == null ? null : CallPool.of(pool), name, codec, run, recover);
   }
 
-  /** The result is final, because the response was made without what a running step finds later. */
-  synchronized Optional<RuntimeException> end() {
-    isEnded = true;
-    for (Step<?> step : running) {
-      String message = "step \"" + step.name + "\" is still running; retry with the same key";
-      keep(step, new ClaimRejectedException(message, IN_FLIGHT));
-    }
-    running.clear();
-    return failures.isEmpty() ? Optional.empty() : failures.values().stream().max(PRECEDENCE);
+  /** Records a call through a pool with options, and never reruns it. See the full form. */
+  default <T> T callOnce(
+      CallPool pool,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<String, T, ?> run,
+      StepFunction<String, Optional<T>, ?> recover)
+      throws SQLException {
+    return callOnce(pool, name, codec, run, recover, null);
   }
 
-  synchronized boolean hasOnlyMismatches() {
-    return failures.values().stream().allMatch(Steps::isMismatch);
+  /**
+   * Starts an external call at most once for this key and name, and returns the same result to
+   * every attempt. Both functions receive the {@link Claim#reference}.
+   *
+   * <p>If this fails or is interrupted before {@code run} starts, or cannot record the result, the
+   * client keeps trying to store that in the background, for up to ten minutes.
+   *
+   * @param database commits each statement on the primary; usually a {@link CallPool}
+   * @param run makes the call. It returns a decline as a result, and throws {@link
+   *     NoEffectException} only if the call is certain to have done nothing.
+   * @param recover finds an earlier attempt's call. It returns empty only if the provider does not
+   *     know the reference, and throws if the lookup fails.
+   * @param rerunAfter the age at which a call that is not found runs again, or null for never. At
+   *     least the lease. A call that was delayed for longer happens twice.
+   * @throws CallPendingException if the call may have happened, and has no recorded result
+   * @throws IllegalStateException inside a transaction, if this attempt has used the name, or if
+   *     the result cannot be stored
+   * @throws CallException if the thread was interrupted before {@code run} started
+   */
+  default <T, X extends Exception> T callOnce(
+      SqlExecutor<X> database,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<String, T, ?> run,
+      StepFunction<String, Optional<T>, ?> recover,
+      Duration rerunAfter)
+      throws X {
+    var step = new CallStep<>(context(), database, name, codec);
+    return context().<T, X, X>track(name, () -> step.execute(run, recover, rerunAfter));
   }
 
-  private void keep(Step<?> step, RuntimeException error) {
-    failures.merge(step.name, error, (old, next) -> PRECEDENCE.compare(old, next) > 0 ? old : next);
-  }
-
-  private static boolean isMismatch(RuntimeException error) {
-    return error instanceof ClaimRejectedException e && e.result() instanceof ClaimResult.Mismatch;
+  private StepContext context() {
+    return this instanceof Claim claim ? claim.steps : (Run) this;
   }
 }

@@ -15,8 +15,10 @@ import io.claimlock.Claimlock;
 import io.claimlock.LockOptions;
 import io.claimlock.NoEffectException;
 import io.claimlock.OnLeaseOver;
+import io.claimlock.Resumable;
 import io.claimlock.SqlExecutor;
 import io.claimlock.StepCodec;
+import io.claimlock.Steps;
 import io.claimlock.spring.web.IdempotencyFilter;
 import io.claimlock.spring.web.IdempotencyOptions;
 import jakarta.servlet.ServletException;
@@ -35,6 +37,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
@@ -52,6 +55,16 @@ public final class Checkout extends HttpServlet {
   private static final Claimlock client = new Claimlock();
   private static final HikariDataSource database = new HikariDataSource();
   private static final ExecutorService threads = Executors.newCachedThreadPool();
+  private static final Resumable<JsonElement, JsonElement> checkout =
+      Resumable.of(
+              "checkout",
+              JSON,
+              JSON,
+              (steps, input) ->
+                  runSteps(steps, input.getAsJsonObject().get("steps").getAsString(), -1))
+          .delay(
+              Duration.ofMillis(
+                  Long.parseLong(System.getenv().getOrDefault("RESUME_DELAY_MS", "2000"))));
 
   public static void main(String[] args) throws Exception {
     // HikariCP would log to stdout.
@@ -85,11 +98,11 @@ public final class Checkout extends HttpServlet {
         .addContext("", null)
         .addServletContainerInitializer(
             (classes, context) -> {
-              context.addServlet("checkout", new Checkout()).addMapping("/checkout");
+              context.addServlet("checkout", new Checkout()).addMapping("/checkout", "/resume");
               context
                   .addFilter(
                       "idempotency", IdempotencyFilter.registration(client, options).getFilter())
-                  .addMappingForUrlPatterns(null, true, "/*");
+                  .addMappingForUrlPatterns(null, true, "/checkout");
             },
             null);
     tomcat.start();
@@ -100,22 +113,29 @@ public final class Checkout extends HttpServlet {
   @Override
   protected void doPost(HttpServletRequest request, HttpServletResponse response)
       throws IOException, ServletException {
+    if (request.getServletPath().equals("/resume")) {
+      resume(response);
+      return;
+    }
     Claim claim = IdempotencyFilter.requireClaim(request);
-    String steps = request.getHeader("X-Steps");
+    String actions = request.getHeader("X-Steps");
     int rerunAfter = request.getIntHeader("X-Rerun-After");
+    int runs = request.getIntHeader("X-Runs");
+    Callable<JsonElement> work =
+        () -> runs < 0 ? runSteps(claim, actions, rerunAfter) : run(claim, actions, runs);
     if (request.getHeader("X-Cancel") != null) {
-      Future<?> actions = threads.submit(() -> runSteps(claim, steps, rerunAfter));
+      Future<?> running = threads.submit(work);
       send("cancel", claim, "");
-      actions.cancel(true);
+      running.cancel(true);
       response.setStatus(503);
       return;
     }
     JsonElement body;
     try {
-      body = runSteps(claim, steps, rerunAfter);
+      body = work.call();
       int status = request.getIntHeader("X-Status");
       response.setStatus(status < 0 ? 201 : status);
-    } catch (SQLException | RuntimeException e) {
+    } catch (Exception e) {
       if (request.getHeader("X-Catch") == null) {
         throw new ServletException(e);
       }
@@ -126,22 +146,58 @@ public final class Checkout extends HttpServlet {
     response.getOutputStream().write(body.toString().getBytes(UTF_8));
   }
 
-  private static JsonArray runSteps(Claim claim, String steps, int rerunAfter) throws SQLException {
+  private static void resume(HttpServletResponse response) throws IOException, ServletException {
+    try {
+      Resumable.Counts counts = checkout.resume(pool());
+      response.setContentType("application/json");
+      response
+          .getWriter()
+          .print(
+              "{\"finished\": %d, \"failed\": %d}".formatted(counts.finished(), counts.failed()));
+    } catch (SQLException e) {
+      throw new ServletException(e);
+    }
+  }
+
+  private static JsonElement run(Claim claim, String actions, int runs) throws Exception {
+    var input = new JsonObject();
+    input.addProperty("steps", actions);
+    for (int i = 1; i < runs; i++) {
+      ignore(() -> checkout.run(claim, pool(), input));
+    }
+    return checkout.run(claim, pool(), input);
+  }
+
+  private static JsonElement ignore(Callable<JsonElement> work) {
+    try {
+      return work.call();
+    } catch (Exception e) {
+      return null;
+    }
+  }
+
+  private static JsonArray runSteps(Steps steps, String actions, int rerunAfter)
+      throws SQLException {
     var results = new JsonArray();
     var held = new ArrayList<Connection>();
     try {
-      for (String step : StringUtils.tokenizeToStringArray(steps, ",")) {
-        String[] parts = step.split(":", 2);
+      for (String action : StringUtils.tokenizeToStringArray(actions, ",")) {
+        String[] parts = action.split(":", 2);
         String name = parts[1];
         switch (parts[0]) {
-          case "send" -> send(name, claim, "");
-          case "reference" -> results.add(claim.reference(name));
-          case "call" -> results.add(call(claim, name, rerunAfter));
-          case "once" -> results.add(transaction(tx -> once(claim, name, tx)));
-          case "insert" -> results.add(transaction(tx -> insert(claim, tx)));
+          case "send" -> send(name, steps, "");
+          case "reference" -> results.add(((Claim) steps).reference(name));
+          case "call" -> results.add(call(steps, name, "charge", "find", rerunAfter));
+          case "mail" -> results.add(call(steps, name, "mail", "inbox", rerunAfter));
+          case "once" -> results.add(transaction(tx -> once(steps, name, tx)));
+          case "undo" -> results.add(transaction(tx -> undo(steps, name, tx)));
+          case "ignore" ->
+              Optional.ofNullable(ignore(() -> runSteps(steps, name, rerunAfter)))
+                  .ifPresent(result -> results.addAll(result.getAsJsonArray()));
+          case "insert" -> results.add(transaction(tx -> insert(steps, tx)));
           case "hold" -> held.add(database.getConnection());
-          case "fence" -> results.add(fence(claim, name));
-          default -> throw new IllegalArgumentException("unknown action " + step);
+          case "fence" -> results.add(fence(steps, name));
+          default -> throw new IllegalArgumentException("unknown action " + action);
         }
       }
     } finally {
@@ -152,41 +208,54 @@ public final class Checkout extends HttpServlet {
     return results;
   }
 
-  private static JsonElement call(Claim claim, String name, int rerunAfter) throws SQLException {
+  private static CallPool pool() {
     String timeout = System.getenv("STARVATION_TIMEOUT_MS");
     CallPool pool = CallPool.of(database);
-    return claim.callOnce(
-        timeout == null ? pool : pool.starvationTimeout(Duration.ofMillis(Long.parseLong(timeout))),
+    return timeout == null
+        ? pool
+        : pool.starvationTimeout(Duration.ofMillis(Long.parseLong(timeout)));
+  }
+
+  private static JsonElement call(
+      Steps steps, String name, String run, String recover, int rerunAfter) throws SQLException {
+    return steps.callOnce(
+        pool(),
         name,
         JSON,
-        reference -> send("charge", claim, reference).orElseThrow(),
-        reference -> send("find", claim, reference),
+        reference -> send(run, steps, reference).orElseThrow(),
+        reference -> send(recover, steps, reference),
         rerunAfter < 0 ? null : Duration.ofMillis(rerunAfter));
   }
 
-  private static JsonElement once(Claim claim, String name, Connection open) throws SQLException {
+  private static JsonElement once(Steps steps, String name, Connection open) throws SQLException {
     JsonElement result =
-        claim.once(
+        steps.once(
             open,
             name,
             JSON,
             tx -> {
-              send("begun", claim, "");
-              JsonElement order = insert(claim, tx);
-              send("written", claim, "");
+              send("begun", steps, "");
+              JsonElement order = insert(steps, tx);
+              send("written", steps, "");
               return order;
             });
-    send("finished", claim, "");
+    send("finished", steps, "");
     return result;
   }
 
-  private static JsonElement fence(Claim claim, String name) throws SQLException {
+  private static JsonElement undo(Steps steps, String name, Connection open) throws SQLException {
+    JsonElement result = once(steps, name, open);
+    open.rollback();
+    return result;
+  }
+
+  private static JsonElement fence(Steps steps, String name) throws SQLException {
     try (var lock = client.lock(LockOptions.resource(name).lease(LEASE))) {
-      send("locked", claim, "");
+      send("locked", steps, "");
       return transaction(
           tx -> {
             lock.fence(tx);
-            return insert(claim, tx);
+            return insert(steps, tx);
           });
     }
   }
@@ -201,15 +270,15 @@ public final class Checkout extends HttpServlet {
     }
   }
 
-  private static JsonElement insert(Claim claim, Connection tx) throws SQLException {
+  private static JsonElement insert(Steps steps, Connection tx) throws SQLException {
     String sql = "INSERT INTO orders (key) VALUES (?) RETURNING id";
     var order = new JsonObject();
-    order.addProperty("order", Long.valueOf(SqlExecutor.of(tx).execute(sql, List.of(claim.key()))));
+    order.addProperty("order", Long.valueOf(SqlExecutor.of(tx).execute(sql, List.of(steps.key()))));
     return order;
   }
 
-  private static Optional<JsonElement> send(String path, Claim claim, String reference) {
-    String query = "?key=" + URLEncoder.encode(claim.key(), UTF_8) + "&reference=" + reference;
+  private static Optional<JsonElement> send(String path, Steps steps, String reference) {
+    String query = "?key=" + URLEncoder.encode(steps.key(), UTF_8) + "&reference=" + reference;
     var url = URI.create(System.getenv("PROVIDER_URL") + "/" + path + query);
     try {
       var http = (HttpURLConnection) url.toURL().openConnection();

@@ -6,10 +6,16 @@ import static io.claimlock.recipes.Servers.jdbc;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import com.fasterxml.jackson.databind.ObjectMapper;
 import com.zaxxer.hikari.HikariDataSource;
+import io.claimlock.CallPendingException;
 import io.claimlock.CallPool;
 import io.claimlock.Claim;
+import io.claimlock.OnLeaseOver;
+import io.claimlock.Resumable;
 import io.claimlock.spring.ClaimlockAutoConfiguration;
+import io.claimlock.spring.CurrentLease;
+import io.claimlock.spring.Idempotent;
 import io.claimlock.spring.JdbcTransaction;
 import io.claimlock.spring.JpaTransaction;
 import io.claimlock.spring.StepJson;
@@ -59,6 +65,7 @@ import org.springframework.retry.annotation.Backoff;
 import org.springframework.retry.annotation.EnableRetry;
 import org.springframework.retry.annotation.Retryable;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.ResponseStatus;
@@ -78,6 +85,8 @@ class SpringApplicationTest {
   static class Purchase {
     @Id @GeneratedValue public Long id;
   }
+
+  record Cart(long id) {}
 
   static class DeclinedException extends Exception {}
 
@@ -101,6 +110,12 @@ class SpringApplicationTest {
     @Transactional
     public <T> T transaction(Callable<T> work) throws Exception {
       return work.call();
+    }
+
+    @Idempotent(key = "#{#key}", payload = "#{#key}", onLeaseOver = OnLeaseOver.TAKE_OVER)
+    @Retryable(retryFor = CallPendingException.class, backoff = @Backoff(1))
+    public Long runTwice(String key, Resumable<Cart, Long> checkout) throws Exception {
+      return checkout.run(CurrentLease.claim(), calls, new Cart(7));
     }
 
     @Retryable(retryFor = DataAccessException.class, backoff = @Backoff(1))
@@ -314,6 +329,39 @@ class SpringApplicationTest {
     if (!repeatsOnlyTheTransaction) {
       assertThat(reply.body()).contains("retry wrapper", "try number");
     }
+  }
+
+  /** The first run's order is lost without an error, and a resumer or a retry creates it. */
+  @ParameterizedTest
+  @ValueSource(strings = {"rollback-only", "outer transaction", "annotations"})
+  void resumableFunction(String kind) throws Exception {
+    var tries = new AtomicInteger();
+    Resumable.Body<Cart, Long> body =
+        (steps, cart) -> {
+          steps.callOnce(calls, "charge", TEXT, r -> "" + charges.add(r), r -> Optional.empty());
+          return shop.transaction(
+              () -> {
+                if (tries.incrementAndGet() == 1 && !kind.equals("outer transaction")) {
+                  TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+                }
+                return steps.once(new JpaTransaction(entities), "order", LONG, () -> insert().id);
+              });
+        };
+    var checkout = Resumable.of(kind, StepJson.of(Cart.class, new ObjectMapper()), LONG, body);
+    if (kind.equals("annotations")) {
+      assertThat(shop.runTwice(kind, checkout)).isPositive();
+    } else {
+      handler =
+          claim -> {
+            Callable<Long> run = () -> checkout.run(claim, calls, new Cart(7));
+            return kind.equals("outer transaction") ? shop.transaction(run) : run.call();
+          };
+      assertThat(send("POST", "/checkout").join().statusCode()).isEqualTo(409);
+      jdbc.update("UPDATE claimlock_resumables SET due_at = now() WHERE name = ?", kind);
+      assertThat(checkout.resume(calls).finished()).isOne();
+    }
+    assertThat(charges).hasSize(1);
+    assertThat(rows()).isOne();
   }
 
   @Test

@@ -3,6 +3,7 @@ package io.claimlock.spring;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.databind.JavaType;
+import com.fasterxml.jackson.databind.ObjectMapper;
 import io.claimlock.StepCodec;
 import io.claimlock.StepCodec.Stored;
 import java.io.IOException;
@@ -10,6 +11,7 @@ import java.io.OutputStream;
 import java.io.UncheckedIOException;
 import org.springframework.core.ParameterizedTypeReference;
 import org.springframework.util.Assert;
+import org.springframework.util.function.ThrowingFunction;
 
 /** Stores a step's result like an {@link Idempotent} method's, but refuses a lossy one. */
 public final class StepJson {
@@ -25,6 +27,13 @@ public final class StepJson {
   public static <T> StepCodec<T> of(ParameterizedTypeReference<T> reference) {
     JavaType type = ExactJson.MAPPER.constructType(reference.getType());
     return new StepCodec<>(value -> encode(value, type), stored -> (T) decode(stored, type));
+  }
+
+  /** Uses the application's mapper as it is, and does not check for loss. */
+  public static <T> StepCodec<T> of(Class<T> type, ObjectMapper mapper) {
+    return StepCodec.json(
+        ThrowingFunction.of(mapper::writeValueAsString),
+        ThrowingFunction.of(json -> mapper.readValue(json, type)));
   }
 
   private static Stored encode(Object value, JavaType type) {
