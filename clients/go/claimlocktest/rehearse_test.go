@@ -69,6 +69,12 @@ func TestRehearse(t *testing.T) {
 		{want: "ignored a step's error", function: func(s *script) error { _ = s.call("a", 1, nil); return nil }},
 		{want: "ignored a step's error", function: func(s *script) error { _ = s.call("a", 1, nil); return s.once("b", ok) }},
 		{want: "while another was running", function: func(s *script) error { return s.once("a", func() error { return s.once("b", ok) }) }},
+		{want: "returned while a step was running", options: claimlocktest.RehearseOptions{NoCrashes: true}, function: func(s *script) error {
+			started := make(chan struct{})
+			go s.once("a", func() error { close(started); <-s.ctx.Done(); return nil })
+			<-started
+			return nil
+		}},
 		{want: "out of stock", function: func(s *script) error { return s.once("a", func() error { return errors.New("out of stock") }) }},
 		{want: "4 runs [a find]", function: func(s *script) error {
 			for s.call("a", 1, nil) != nil { // It retries without a limit.

@@ -68,15 +68,12 @@ func TestGooseAndCheckout(t *testing.T) {
 	}
 	expect(t, migrate(migrations), nil)
 
-	must(app.Exec("CREATE TABLE orders (id serial, charge text)"))
+	must(app.Exec("CREATE TABLE orders (id serial, key text)"))
 	calls, request := must(openCallsPool(url)), claimlock.Request{Key: rand.Text()}
 	defer calls.Close()
 	for range 2 {
 		claim := begin(t, client, request)
-		order, err := checkout(ctx, claim, app, calls, claimlock.Call[Charge]{
-			Run:     func(context.Context, *claimlock.Try) (Charge, error) { return Charge{ID: "pi_1"}, nil },
-			Recover: func(context.Context, string) (Charge, error) { return Charge{}, errTimeout },
-		})
+		order, err := newCheckout(newShop(app, calls, func() error { return nil })).Run(ctx, claim, calls, 100)
 		if err != nil || order != 1 {
 			t.Errorf("got order %d and the error %v", order, err)
 		}

@@ -169,6 +169,30 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 			}
 		}
 	})
+	t.Run("resumable", func(t *testing.T) {
+		request, commits := newRequest(), false
+		checkout := newResumable(func(ctx context.Context, steps *claimlock.Steps, _ any) (any, error) {
+			must(claimlock.CallOnceIn(ctx, steps, autocommit, "charge", charge(func() error { return nil })))
+			_ = transact(func(tx Tx) error {
+				must(claimlock.OnceIn(ctx, steps, tx, "order", func(_ context.Context, tx Tx) (any, error) {
+					return nil, query(tx, new(int), insertOrder, steps.Key)
+				}))
+				if !commits {
+					return query(tx, new(int), "SELECT 1 / 0")
+				}
+				return nil
+			})
+			return nil, nil
+		})
+		_, err := checkout.Run(ctx, begin(t, client, request), autocommit, nil)
+		expect(t, err, claimlock.ErrInFlight)
+		expect(t, err, claimlock.ErrUsage)
+		commits = true
+		makeDue(request.Key)
+		if counts := must(checkout.Resume(ctx, autocommit, claimlock.ResumeOptions{})); counts.Finished != 1 || countOrders(request.Key) != 1 {
+			t.Errorf("got %+v and %d orders", counts, countOrders(request.Key))
+		}
+	})
 	t.Run("wrong connection", func(t *testing.T) {
 		claim := begin(t, client, newRequest())
 		expect(t, refusedOnce(t, claim, autocommit), claimlock.ErrUsage)

@@ -259,6 +259,13 @@ func TestSchema1(t *testing.T) {
 	must(pool.Exec("CREATE SCHEMA IF NOT EXISTS schema1"))
 	must(pool.Exec(string(must(os.ReadFile("../../../../tests/compat/v4/schema.sql")))))
 
+	checkout := newCheckout(Shop{})
+	_, runErr := checkout.Run(t.Context(), begin(t, client, newRequest()), pool, 100)
+	_, resumeErr := checkout.Resume(t.Context(), pool, claimlock.ResumeOptions{})
+	if both := errors.Join(runErr, resumeErr); strings.Count(fmt.Sprint(both), "invalid use: apply the output of `claimlock schema`") != 2 {
+		t.Errorf("got %v", both)
+	}
+
 	// The try is marked unsent on another connection.
 	p := payment{key: rand.Text()}
 	if p.attempt(t, client, open(killAfter("claimlock_intend"))) == nil {

@@ -92,7 +92,20 @@ func timeOut(ctx context.Context, claim *claimlock.Claim) error {
 	return err
 }
 
-func transact(work func(*sql.Tx) error) error {
+func timeOutInResumable(ctx context.Context, claim *claimlock.Claim) error {
+	_, err := newCheckout(newShop(db, db, func() error { return errTimeout })).Run(ctx, claim, db, 100)
+	return err
+}
+
+// withEachTimeOut runs a test for a pending call and for an unfinished function.
+func withEachTimeOut(t *testing.T, test func(*testing.T, func(context.Context, *claimlock.Claim) error)) {
+	t.Run("bare", func(t *testing.T) { test(t, timeOut) })
+	t.Run("resumable", func(t *testing.T) { test(t, timeOutInResumable) })
+}
+
+func transact(work func(*sql.Tx) error) error { return transactOn(db, work) }
+
+func transactOn(db *sql.DB, work func(*sql.Tx) error) error {
 	tx := must(db.Begin())
 	defer tx.Rollback()
 	if err := work(tx); err != nil {

@@ -25,7 +25,9 @@ import (
 	claimlockgin "github.com/claimlock/claimlock/clients/go/gin"
 )
 
-func TestUnresolvedDirectCall(t *testing.T) {
+func TestUnresolvedDirectCall(t *testing.T) { withEachTimeOut(t, testUnresolvedDirectCall) }
+
+func testUnresolvedDirectCall(t *testing.T, timeOut func(context.Context, *claimlock.Claim) error) {
 	ctx := t.Context()
 	for name, work := range map[string]func(*testing.T, *claimlock.Claim) error{
 		"caught": func(t *testing.T, claim *claimlock.Claim) error {
@@ -80,7 +82,9 @@ func TestRetryResolvesStep(t *testing.T) {
 	}
 }
 
-func TestPendingUnderMiddleware(t *testing.T) {
+func TestPendingUnderMiddleware(t *testing.T) { withEachTimeOut(t, testPendingUnderMiddleware) }
+
+func testPendingUnderMiddleware(t *testing.T, timeOut func(context.Context, *claimlock.Claim) error) {
 	var reported error
 	options := claimlock.HTTPOptions{
 		Shared: true, OnLeaseOver: claimlock.MarkUncertain, MaxResponse: 100,
@@ -166,7 +170,9 @@ func post(app http.Handler, path, key string) (result string) {
 	return strings.TrimPrefix(problem.Type, "https://claimlock.io/problems/")
 }
 
-func TestPendingUnderInterceptor(t *testing.T) {
+func TestPendingUnderInterceptor(t *testing.T) { withEachTimeOut(t, testPendingUnderInterceptor) }
+
+func testPendingUnderInterceptor(t *testing.T, timeOut func(context.Context, *claimlock.Claim) error) {
 	var reported error
 	info := &grpc.UnaryServerInfo{FullMethod: health.Health_Check_FullMethodName}
 	intercept := client.UnaryServerInterceptor(claimlock.GRPCOptions{

@@ -6,15 +6,23 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
+	"os"
+	"os/signal"
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"syscall"
+	"testing"
 	"time"
 
+	"github.com/robfig/cron/v3"
+
 	claimlock "github.com/claimlock/claimlock/clients/go"
+	"github.com/claimlock/claimlock/clients/go/claimlocktest"
 )
 
 // Shown in docs/steps.md from here on.
@@ -24,24 +32,89 @@ type Charge struct {
 	Declined bool   `json:"declined"`
 }
 
-func checkout(ctx context.Context, claim *claimlock.Claim, db, calls *sql.DB, call claimlock.Call[Charge]) (orderID int64, err error) {
-	charge, err := claimlock.CallOnce(ctx, claim, calls, "charge", call)
+type Shop struct {
+	Calls       *sql.DB                                          // A separate pool; see "Pools".
+	Pay         func(cents int) claimlock.Call[Charge]           // A recipe from "Call a provider".
+	Transact    func(context.Context, func(*sql.Tx) error) error // Commits if its callback succeeds, or else rolls back.
+	InsertOrder func(context.Context, *sql.Tx, Charge) (int64, error)
+}
+
+// PlaceOrder returns the order's ID, or 0 if the card was declined.
+func (s Shop) PlaceOrder(ctx context.Context, steps *claimlock.Steps, cents int) (orderID int64, err error) {
+	charge, err := claimlock.CallOnceIn(ctx, steps, s.Calls, "charge", s.Pay(cents))
 	if err != nil || charge.Declined {
 		return 0, err
 	}
-	tx, err := db.BeginTx(ctx, nil)
-	if err != nil {
-		return 0, err
+	err = s.Transact(ctx, func(tx *sql.Tx) (err error) {
+		orderID, err = claimlock.OnceIn(ctx, steps, tx, "order", func(ctx context.Context, tx *sql.Tx) (int64, error) {
+			return s.InsertOrder(ctx, tx, charge)
+		})
+		return err
+	})
+	return orderID, err
+}
+
+// Call this once, at startup. A handler then calls checkout.Run(ctx, claimlock.ClaimFrom(ctx), shop.Calls, cents).
+func newCheckout(shop Shop) *claimlock.Resumable[int, int64] {
+	return claimlock.NewResumable("checkout", shop.PlaceOrder, claimlock.ResumableOptions{})
+}
+
+func resumeJob(checkout *claimlock.Resumable[int, int64], calls *sql.DB) func(context.Context) {
+	return func(ctx context.Context) {
+		if _, err := checkout.Resume(ctx, calls, claimlock.ResumeOptions{}); err != nil {
+			slog.Error("cannot resume checkouts", "error", err)
+		}
 	}
-	defer tx.Rollback()
-	orderID, err = claimlock.Once(ctx, claim, tx, "order", func(ctx context.Context, tx *sql.Tx) (id int64, err error) {
-		err = tx.QueryRowContext(ctx, "INSERT INTO orders (charge) VALUES ($1) RETURNING id", charge.ID).Scan(&id)
-		return id, err
-	}, claimlock.IdleTimeout(time.Minute))
-	if err != nil {
-		return 0, err
+}
+
+// runOnCron uses github.com/robfig/cron/v3.
+func runOnCron(ctx context.Context, interval time.Duration, job func(context.Context)) {
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	scheduler := cron.New(cron.WithChain(cron.SkipIfStillRunning(cron.DefaultLogger)))
+	scheduler.Schedule(cron.Every(interval), cron.FuncJob(func() { job(ctx) }))
+	scheduler.Start()
+	<-ctx.Done()
+	<-scheduler.Stop().Done() // Waits for the running job.
+}
+
+// runOnTicker is for an application without a scheduler.
+func runOnTicker(ctx context.Context, interval time.Duration, job func(context.Context)) {
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	for ticks := time.Tick(interval); ctx.Err() == nil; {
+		job(ctx)
+		select {
+		case <-ticks:
+		case <-ctx.Done():
+		}
 	}
-	return orderID, tx.Commit() // In a handler, respond 5xx if this fails: the order may exist.
+}
+
+func TestPlaceOrder(t *testing.T) {
+	bank, charges, orders := map[string]Charge{}, 0, int64(0)
+	pay := claimlock.Call[Charge]{
+		Run: func(_ context.Context, try *claimlock.Try) (Charge, error) {
+			charges++
+			bank[try.Reference] = Charge{ID: "pi_1"}
+			return bank[try.Reference], nil
+		},
+		Recover: func(_ context.Context, reference string) (Charge, error) {
+			if charge, ok := bank[reference]; ok {
+				return charge, nil
+			}
+			return Charge{}, claimlock.ErrCallNotFound
+		},
+	}
+	checkout := newCheckout(Shop{
+		Pay:         func(int) claimlock.Call[Charge] { return pay },
+		Transact:    func(_ context.Context, work func(*sql.Tx) error) error { return work(nil) },
+		InsertOrder: func(context.Context, *sql.Tx, Charge) (int64, error) { orders++; return orders, nil },
+	})
+	got, err := claimlocktest.Rehearse(t.Context(), checkout, 4200, claimlocktest.RehearseOptions{})
+	if err != nil || charges != 1 || orders != 1 || len(got.ResumerCalls) != 0 {
+		t.Errorf("got %+v, %d charges, %d orders and the error %v", got, charges, orders, err)
+	}
 }
 
 func openCallsPool(databaseURL string) (*sql.DB, error) {
