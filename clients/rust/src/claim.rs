@@ -35,7 +35,7 @@ pub struct Claim {
     pub(crate) granted: proto::Claimed,
     renewer: Option<RenewalHandle>,
     checkpoints: Arc<AtomicI64>,
-    progress: Arc<Mutex<Progress>>,
+    pub(crate) progress: Arc<Mutex<Progress>>,
     /// Set before it is first sent, so that `Drop` can resend it.
     final_request: Option<FinalRequest>,
     /// Whether an earlier Complete may have stored its response.

@@ -190,13 +190,18 @@ impl Client {
     /// Waits up to `timeout` for background releases, abandons and completions, and for the late
     /// writes of `call_once`. Call this before the process exits, and before closing their pools.
     pub async fn finish(&self, timeout: Duration) {
+        #[cfg(feature = "effects")]
+        let started = Instant::now();
         let background = &self.shared.background;
         background.close();
         // Anything not cleaned up in time expires with its lease.
         let _ = tokio::time::timeout(timeout, background.wait()).await;
         background.reopen();
         #[cfg(feature = "effects")]
-        self.shared.late_writes.report();
+        self.shared
+            .late_writes
+            .finish(timeout.saturating_sub(started.elapsed()))
+            .await;
     }
 
     pub(crate) fn endpoint(&self) -> &str {

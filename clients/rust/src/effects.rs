@@ -1,8 +1,9 @@
 //! Effects that happen once, and fenced transactions, in the application's PostgreSQL database.
 //!
 //! The `effects` feature adds `once` and `call_once` to claims, and `fence` to locks. A *step* is
-//! one named use of `once` or `call_once`. The features `tokio-postgres`, `deadpool-postgres` and
-//! `sqlx` also adapt those crates. The database needs the output of `claimlock schema`.
+//! one named use of `once` or `call_once`. A `Resumable` is a function of steps that the application
+//! can finish after a crash. The features `tokio-postgres`, `deadpool-postgres` and `sqlx` also adapt
+//! those crates. The database needs the output of `claimlock schema`.
 
 #[cfg(feature = "effects")]
 mod call;
@@ -15,6 +16,8 @@ mod fence;
 #[cfg(feature = "effects")]
 pub(crate) mod late;
 #[cfg(feature = "effects")]
+mod owner;
+#[cfg(feature = "effects")]
 mod pool;
 #[cfg(feature = "tokio-postgres")]
 mod postgres;
@@ -23,6 +26,12 @@ mod postgres;
     expect(dead_code, reason = "no step can start")
 )]
 pub(crate) mod progress;
+#[cfg(feature = "effects")]
+pub(crate) mod rehearsal;
+#[cfg(feature = "effects")]
+mod resumable;
+#[cfg(feature = "effects")]
+mod run;
 #[cfg(feature = "effects")]
 mod session;
 #[cfg(feature = "sqlx")]
@@ -38,6 +47,8 @@ pub use {
     executor::{Executor, Transaction},
     fence::Leadership,
     pool::Pool,
+    resumable::{AnyClaim, Resumable, Resumed},
+    run::Steps,
     step::Step,
 };
 
@@ -49,7 +60,7 @@ use std::time::Duration;
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// An error from `once`, `call_once`, `reference` or `fence`.
+/// An error from a step, a resumable function, `reference` or `fence`.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EffectError {
@@ -59,7 +70,8 @@ pub enum EffectError {
     InFlight {
         /// The step's reference, which is the ID of its row.
         reference: String,
-        /// Whether this is an external call that may have been sent and has no result.
+        /// Whether this is a call that may have been sent, or a function that may have begun, and
+        /// has no result.
         is_pending: bool,
         /// The suggested retry delay.
         retry_after: Duration,

@@ -79,7 +79,6 @@ mod pending_grant;
 mod pipeline;
 mod request;
 mod settings;
-#[cfg(unix)]
 pub mod testing;
 mod time;
 mod transport;

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{BoxError, Extension, Router};
-use claimlock_client::effects::{Recovery, Step};
+use claimlock_client::effects::{Recovery, Resumable, Step, Steps};
 use claimlock_client::middleware::{Claimed, IdempotencyLayer};
 use claimlock_client::{Acquisition, Client, Lock, Policy, Settings, WorkError};
 use claimlock_conformance::report::line;
@@ -16,6 +16,7 @@ use deadpool_postgres::{Manager, Pool};
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_postgres::NoTls;
@@ -38,6 +39,8 @@ struct Options {
     pool_size: usize,
     #[arg(long, env = "STARVATION_TIMEOUT_MS")]
     starvation_timeout_ms: Option<u64>,
+    #[arg(long, env = "RESUME_DELAY_MS", default_value_t = 2000)]
+    resume_delay_ms: u64,
 }
 
 #[derive(Clone)]
@@ -46,6 +49,23 @@ struct App {
     pool: Pool,
     starvation_timeout: Option<Duration>,
     provider: String,
+}
+
+type Checkout = Arc<Resumable<Value, Value>>;
+
+#[derive(Clone, Copy)]
+enum Under<'a> {
+    Claim(&'a Claimed, &'a HeaderMap),
+    Function(&'a Steps),
+}
+
+impl<'a> Under<'a> {
+    fn key(self) -> &'a str {
+        match self {
+            Self::Claim(claim, _) => claim.key(),
+            Self::Function(steps) => steps.key(),
+        }
+    }
 }
 
 #[tokio::main]
@@ -62,8 +82,19 @@ async fn main() -> Result<(), BoxError> {
         starvation_timeout: options.starvation_timeout_ms.map(Duration::from_millis),
         provider: options.provider,
     };
+    let shared = app.clone();
+    let function = Resumable::new("checkout", move |steps, input: Value| {
+        let app = shared.clone();
+        async move {
+            let actions = input["steps"].as_str().ok_or("the input has no steps")?;
+            app.perform(Under::Function(&steps), actions).await
+        }
+    });
+    let function = function.delay(Duration::from_millis(options.resume_delay_ms));
     let routes = Router::new()
         .route("/checkout", post(protect))
+        .route("/resume", post(resume))
+        .layer(Extension(Arc::new(function)))
         .with_state(app);
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     line(&format!("listening on http://{}", listener.local_addr()?))?;
@@ -87,13 +118,26 @@ async fn protect(State(app): State<App>, request: Request<Body>) -> Response {
     checkout.layer(layer).call(request, app).await
 }
 
+async fn resume(State(app): State<App>, Extension(function): Extension<Checkout>) -> Response {
+    // A caller that disconnects must not interrupt a call.
+    let resuming = tokio::spawn(async move { function.resume(&app.pool).await });
+    match resuming.await.expect("resume catches panics") {
+        Ok(it) => {
+            let body = json!({ "finished": it.finished, "failed": it.failed }).to_string();
+            ([(CONTENT_TYPE, "application/json")], body).into_response()
+        }
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
 async fn checkout(
     State(app): State<App>,
+    Extension(function): Extension<Checkout>,
     Extension(claim): Extension<Claimed>,
     headers: HeaderMap,
 ) -> Response {
     let result = tokio::select! {
-        result = app.respond(&claim, &headers) => result,
+        result = app.respond(&function, &claim, &headers) => result,
         _ = app.send("cancel", claim.key(), ""), if headers.contains_key("x-cancel") => {
             return StatusCode::SERVICE_UNAVAILABLE.into_response();
         }
@@ -117,43 +161,71 @@ async fn checkout(
 struct NoEffect;
 
 impl App {
-    async fn respond(&self, claim: &Claimed, headers: &HeaderMap) -> Result<Response, BoxError> {
-        let (key, mut results, mut held) = (claim.key(), Vec::new(), Vec::new());
-        for action in header(headers, "x-steps")
-            .unwrap_or_default()
-            .split_terminator(',')
-        {
-            match action.trim().split_once(':') {
-                Some(("send", path)) => drop(self.send(path, key, "").await?),
-                Some(("reference", name)) => results.push(claim.reference(name)?.into()),
-                Some(("call", name)) => results.push(self.call(claim, name, headers).await?),
-                Some(("once", name)) => results.push(self.once(claim, name).await?),
-                Some(("insert", _)) => results.push(insert(&**self.pool.get().await?, key).await?),
-                Some(("hold", _)) => held.push(self.pool.get().await?),
-                Some(("fence", name)) => results.push(self.fence(key, name).await?),
-                _ => return Err(format!("unknown action {action:?}").into()),
+    async fn respond(
+        &self,
+        function: &Checkout,
+        claim: &Claimed,
+        headers: &HeaderMap,
+    ) -> Result<Response, BoxError> {
+        let actions = header(headers, "x-steps").unwrap_or_default();
+        let results = if let Some(runs) = header(headers, "x-runs") {
+            let run = || function.run(claim, &self.pool, json!({ "steps": actions }));
+            for _ in 1..runs.parse::<u32>()? {
+                drop(run().await);
+            }
+            run().await?
+        } else {
+            self.perform(Under::Claim(claim, headers), actions).await?
+        };
+        let status: StatusCode = header(headers, "x-status").unwrap_or("201").parse()?;
+        let body = results.to_string();
+        Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
+    }
+
+    async fn perform(&self, under: Under<'_>, actions: &str) -> Result<Value, BoxError> {
+        let (mut results, mut held) = (Vec::new(), Vec::new());
+        for action in actions.split_terminator(',').map(str::trim) {
+            match action.strip_prefix("ignore:") {
+                Some(action) => results.extend(self.act(under, action).await.ok().flatten()),
+                None if action == "hold:" => held.push(self.pool.get().await?),
+                None => results.extend(self.act(under, action).await?),
             }
         }
-        let status: StatusCode = header(headers, "x-status").unwrap_or("201").parse()?;
-        let body = Value::Array(results).to_string();
-        Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
+        Ok(Value::Array(results))
+    }
+
+    async fn act(&self, under: Under<'_>, action: &str) -> Result<Option<Value>, BoxError> {
+        let key = under.key();
+        let result = match (action.split_once(':'), under) {
+            (Some(("send", path)), _) => return self.send(path, key, "").await.map(|_| None),
+            (Some(("reference", name)), Under::Claim(claim, _)) => claim.reference(name)?.into(),
+            (Some(("call", name)), _) => self.call(under, name, "charge", "find").await?,
+            (Some(("mail", name)), _) => self.call(under, name, "mail", "inbox").await?,
+            (Some((kind @ ("once" | "undo"), name)), _) => self.once(under, name, kind).await?,
+            (Some(("insert", _)), _) => insert(&**self.pool.get().await?, key).await?,
+            (Some(("fence", name)), Under::Claim(..)) => self.fence(key, name).await?,
+            _ => return Err(format!("unknown action {action:?}").into()),
+        };
+        Ok(Some(result))
     }
 
     async fn call(
         &self,
-        claim: &Claimed,
+        under: Under<'_>,
         name: &str,
-        headers: &HeaderMap,
+        send: &str,
+        find: &str,
     ) -> Result<Value, BoxError> {
-        let mut step = Step::new(name);
-        if let Some(millis) = header(headers, "x-rerun-after") {
+        let (key, mut step) = (under.key(), Step::new(name));
+        if let Under::Claim(_, headers) = under
+            && let Some(millis) = header(headers, "x-rerun-after")
+        {
             step = step.rerun_after(Duration::from_millis(millis.parse()?));
         }
         if let Some(timeout) = self.starvation_timeout {
             step = step.starvation_timeout(timeout);
         }
-        let run = async |reference: String| match self.send("charge", claim.key(), &reference).await
-        {
+        let run = async |reference: String| match self.send(send, key, &reference).await {
             Ok(Recovery::Found(charge)) => Ok(charge),
             Ok(_) => Err(WorkError::unknown_effect(
                 "the provider returned 404".into(),
@@ -161,25 +233,33 @@ impl App {
             Err(error) if error.is::<NoEffect>() => Err(WorkError::no_effect(error)),
             Err(error) => Err(WorkError::unknown_effect(error)),
         };
-        let recover = async |reference: String| self.send("find", claim.key(), &reference).await;
-        Ok(claim.call_once(&self.pool, step, run, recover).await?)
+        let recover = async |reference: String| self.send(find, key, &reference).await;
+        Ok(match under {
+            Under::Claim(claim, _) => claim.call_once(&self.pool, step, run, recover).await?,
+            Under::Function(steps) => steps.call_once(&self.pool, step, run, recover).await?,
+        })
     }
 
-    async fn once(&self, claim: &Claimed, name: &str) -> Result<Value, BoxError> {
-        let mut connection = self.pool.get().await?;
+    async fn once(&self, under: Under<'_>, name: &str, kind: &str) -> Result<Value, BoxError> {
+        let (key, mut connection) = (under.key(), self.pool.get().await?);
         let tx = connection.transaction().await?;
-        let order = claim
-            .once(&tx, name, async |tx| {
-                self.send("begun", claim.key(), "").await?;
-                let order = insert(tx.client(), claim.key()).await?;
-                self.send("written", claim.key(), "").await?;
-                Ok::<_, BoxError>(order)
-            })
-            .await
-            // A step's `NoEffect` must not be declared for the whole request.
-            .map_err(|error| error.to_string())?;
-        self.send("finished", claim.key(), "").await?;
-        tx.commit().await?;
+        let work = |_| async {
+            self.send("begun", key, "").await?;
+            let order = insert(tx.client(), key).await?;
+            self.send("written", key, "").await?;
+            Ok::<_, BoxError>(order)
+        };
+        let order = match under {
+            Under::Claim(claim, _) => claim.once(&tx, name, work).await,
+            Under::Function(steps) => steps.once(&tx, name, work).await,
+        };
+        // A step's `NoEffect` must not be declared for the whole request.
+        let order = order.map_err(|error| error.to_string())?;
+        self.send("finished", key, "").await?;
+        match kind {
+            "undo" => tx.rollback().await?,
+            _ => tx.commit().await?,
+        }
         Ok(order)
     }
 

@@ -1,8 +1,9 @@
 //! `call_once`. `docs/internals/step-protocol.md` specifies its protocol.
 
 use super::late::{LateWrite, WITHDRAW};
+use super::owner::Owner;
 use super::session::Session;
-use super::step::{Running, Step, UNFINISHED, decode, encode, stored_result};
+use super::step::{RESULT, Running, Step, encode, stored_result};
 use super::{BoxError, DatabaseError, EffectError, Executor};
 use crate::{Claim, Effect, WorkError};
 use serde::Serialize;
@@ -54,28 +55,37 @@ impl Claim {
         R: Future<Output = Result<T, WorkError<E>>>,
         F: Future<Output = Result<Recovery<T>, E>>,
     {
-        let (step, invocation): (Step, _) = (step.into(), crate::new_token());
-        let mut call = Call {
-            session: Session::new(&self.client, database, step.starvation_timeout),
-            step: Running::start(self, step, Some(&invocation))?,
-            invocation,
-        };
+        let owner = Owner::of(self)?;
+        let mut call = Call::start(&owner, database, step.into());
         let result = call.perform(run, recover).await;
-        let result = call.step.track(result);
-        call.session.end().await;
-        result
+        call.end(result).await
     }
 }
 
 /// One invocation of `call_once`.
-struct Call<'a, D> {
+pub(super) struct Call<'a, D> {
     step: Running<'a>,
     session: Session<'a, D>,
     invocation: String,
 }
 
-impl<D: Executor> Call<'_, D> {
-    async fn perform<T, E, R, F>(
+impl<'a, D: Executor> Call<'a, D> {
+    pub(super) fn start(owner: &'a Owner, database: &'a D, step: Step) -> Self {
+        let invocation = crate::new_token();
+        Self {
+            session: Session::new(&owner.late_writes, database, step.starvation_timeout),
+            step: Running::start(owner, step, Some(&invocation)),
+            invocation,
+        }
+    }
+
+    pub(super) async fn end<T>(self, result: Result<T, EffectError>) -> Result<T, EffectError> {
+        let result = self.step.track(result);
+        self.session.end().await;
+        result
+    }
+
+    pub(super) async fn perform<T, E, R, F>(
         &mut self,
         run: impl FnOnce(String) -> R,
         recover: impl FnOnce(String) -> F,
@@ -86,12 +96,12 @@ impl<D: Executor> Call<'_, D> {
         R: Future<Output = Result<T, WorkError<E>>>,
         F: Future<Output = Result<Recovery<T>, E>>,
     {
-        let reference = self.step.id.reference.clone();
+        let reference = self.step.reference.clone();
         let mut reply = self.intend("0").await?;
         if reply["action"] == "recover" {
             self.session.release();
-            self.mark_pending();
-            self.step.claim.progress().mark_worked();
+            self.step.mark_pending();
+            self.step.owner.mark_worked();
             let recovery = recover(reference.clone()).await;
             if let Recovery::Found(result) = recovery.map_err(|error| self.pending(error))? {
                 if matches!(serde_json::to_value(&result), Ok(Value::Null)) {
@@ -128,7 +138,7 @@ impl<D: Executor> Call<'_, D> {
 
     /// Leaves a withdrawal due, unless the database has said that it wrote no intent.
     async fn intend(&mut self, not_found: &str) -> Result<Value, EffectError> {
-        let caught_up = self.session.catch_up(&self.step.id.reference).await;
+        let caught_up = self.session.catch_up(&self.step.reference).await;
         caught_up.map_err(EffectError::Database)?;
         let connected = self.session.connect().await;
         connected.map_err(EffectError::Database)?;
@@ -147,14 +157,14 @@ impl<D: Executor> Call<'_, D> {
 
     /// Checks that the intent is committed and the lease is valid, or else marks the try as unsent.
     async fn confirm(&mut self, tries: &str) -> Result<(), EffectError> {
-        self.mark_pending();
+        self.step.mark_pending();
         let confirmed = self.query(CONFIRM, tries).await;
         let confirmed = self.step.parse(CONFIRM, confirmed);
-        let result = confirmed.and_then(|_| self.step.claim.progress().start_work());
+        let result = confirmed.and_then(|_| self.step.owner.start_work());
         if result.is_err()
             && let Err(error) = self.mark_unsent(tries).await
         {
-            let reference = &self.step.id.reference;
+            let reference = &self.step.reference;
             tracing::debug!(reference, %error, "failed to mark call as unsent");
         }
         result
@@ -176,7 +186,7 @@ impl<D: Executor> Call<'_, D> {
         tries: &str,
         result: T,
     ) -> Result<T, EffectError> {
-        let text = encode(result).and_then(|text| decode::<T>(&text).map(|_| text));
+        let text = encode(RESULT, result).map(|(text, _)| text);
         let text = text.map_err(|error| self.unstorable::<T>(&error))?;
         let write = self.late_write(RECORD, &[tries, &text, ""]);
         match self.session.record(write).await {
@@ -204,7 +214,7 @@ impl<D: Executor> Call<'_, D> {
     fn late_write(&self, statement: &'static str, parameters: &[&str]) -> LateWrite {
         let parameters = [&[self.step.arguments.as_str()], parameters].concat();
         LateWrite {
-            reference: self.step.id.reference.clone(),
+            reference: self.step.reference.clone(),
             invocation: self.invocation.clone(),
             statement,
             parameters: parameters.into_iter().map(str::to_owned).collect(),
@@ -213,19 +223,13 @@ impl<D: Executor> Call<'_, D> {
     }
 
     fn unstorable<T>(&self, cause: &dyn std::error::Error) -> EffectError {
-        let (reference, name) = (&self.step.id.reference, std::any::type_name::<T>());
+        let (reference, name) = (&self.step.reference, std::any::type_name::<T>());
         let message = format!(
             "call {reference} has happened, but its result, a {name}, cannot be stored, so the \
              call stays pending until run and recover return one that can: {cause}"
         );
         tracing::error!(reference, "{message}");
         EffectError::Usage(message)
-    }
-
-    /// Sets the error that remains if the future is dropped.
-    fn mark_pending(&self) {
-        let error = self.pending(UNFINISHED);
-        (self.step.claim.progress()).mark_unresolved(&self.step.id, error);
     }
 
     fn pending(&self, cause: impl Into<BoxError>) -> EffectError {

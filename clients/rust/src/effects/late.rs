@@ -72,13 +72,18 @@ impl LateWrite {
 
 type Key = (String, String);
 
-/// A client's unfinished late writes, by reference and invocation.
+/// The unfinished late writes of a client or a resumer.
 #[derive(Clone, Default)]
-pub(crate) struct LateWrites(Arc<Mutex<BTreeMap<Key, Arc<LateWrite>>>>);
+pub(crate) struct LateWrites {
+    /// By reference and invocation.
+    writes: Arc<Mutex<BTreeMap<Key, Arc<LateWrite>>>>,
+    /// The tasks that retry them.
+    background: TaskTracker,
+}
 
 impl LateWrites {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<LateWrite>>> {
-        self.0.lock().expect("mutex poisoned")
+        self.writes.lock().expect("mutex poisoned")
     }
 
     pub(super) fn of(&self, reference: &str) -> Vec<Arc<LateWrite>> {
@@ -93,8 +98,11 @@ impl LateWrites {
         self.lock().remove(&key(write));
     }
 
-    /// Logs the writes that would be lost if the process exited now.
-    pub(crate) fn report(&self) {
+    /// Waits for the retries, and then logs the writes that would be lost if the process exited.
+    pub(crate) async fn finish(&self, limit: Duration) {
+        self.background.close();
+        let _ = timeout(limit, self.background.wait()).await;
+        self.background.reopen();
         let writes = Vec::from_iter(self.lock().values().cloned());
         for write in writes {
             write.report("the client is closing");
@@ -102,12 +110,7 @@ impl LateWrites {
     }
 
     /// Keeps `write` for the next use of its reference, and retries it if there is a pool.
-    pub(super) fn add(
-        &self,
-        write: LateWrite,
-        pool: Option<Arc<dyn AnyPool>>,
-        background: &TaskTracker,
-    ) {
+    pub(super) fn add(&self, write: LateWrite, pool: Option<Arc<dyn AnyPool>>) {
         let write = Arc::new(write);
         self.lock().insert(key(&write), write.clone());
         let kept = Kept {
@@ -119,7 +122,7 @@ impl LateWrites {
         };
         if let Some(pool) = pool {
             let retrying = async move { timeout(RETRY_FOR, kept.retry(&*pool)).await };
-            background.spawn_on(retrying, &runtime);
+            self.background.spawn_on(retrying, &runtime);
         } else {
             kept.write
                 .report("only a pool can be used in the background");

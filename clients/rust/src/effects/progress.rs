@@ -5,6 +5,7 @@ use crate::lease::LeaseView;
 use crate::{Effect, Failure, Loss, LossReason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 /// Shared by a claim and its middleware handle under one mutex, so that no callback can start after
@@ -16,6 +17,8 @@ pub(crate) struct Progress {
     uses: u64,
     /// The error to report if the claim ends now. It never changes once `has_ended` is set.
     unresolved: BTreeMap<Use, EffectError>,
+    /// The latest run of each resumable function. Its token is cancelled if it has failed.
+    runs: BTreeMap<String, CancellationToken>,
     has_worked: bool,
     has_ended: bool,
 }
@@ -24,7 +27,7 @@ pub(crate) struct Progress {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Use {
     number: u64,
-    pub(super) reference: String,
+    reference: String,
 }
 
 impl Progress {
@@ -34,6 +37,7 @@ impl Progress {
             attempt: None,
             uses: 0,
             unresolved: BTreeMap::new(),
+            runs: BTreeMap::new(),
             has_worked: false,
             has_ended: false,
         }
@@ -54,6 +58,18 @@ impl Progress {
             number: self.uses,
             reference,
         }
+    }
+
+    /// Dropping the guard allows another run. Disarm it when the function has a result.
+    pub(super) fn start_run(&mut self, name: &str) -> Result<DropGuard, EffectError> {
+        if self.runs.get(name).is_some_and(|run| !run.is_cancelled()) {
+            return Err(EffectError::Usage(format!(
+                "this attempt has already run the function {name:?}; run it again only after it has failed"
+            )));
+        }
+        let run = CancellationToken::new();
+        self.runs.insert(name.to_owned(), run.clone());
+        Ok(run.drop_guard())
     }
 
     pub(super) fn mark_unresolved(&mut self, step: &Use, error: EffectError) {

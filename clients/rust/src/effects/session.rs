@@ -1,9 +1,8 @@
 //! The database of one `call_once`, which is a pool or the handler's own executor.
 
 use super::executor::{AnyPool, Connection};
-use super::late::LateWrite;
+use super::late::{LateWrite, LateWrites};
 use super::{DatabaseError, Executor};
-use crate::Client;
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ const RECORD_FOR: Duration = Duration::from_secs(10);
 const TRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Session<'a, D> {
-    client: &'a Client,
+    late_writes: &'a LateWrites,
     executor: &'a D,
     pool: Option<Arc<dyn AnyPool>>,
     connection: Option<Box<dyn Connection>>,
@@ -26,13 +25,13 @@ pub(super) struct Session<'a, D> {
 
 impl<'a, D: Executor> Session<'a, D> {
     pub(super) fn new(
-        client: &'a Client,
+        late_writes: &'a LateWrites,
         executor: &'a D,
         starvation_timeout: Option<Duration>,
     ) -> Self {
         let pool = executor.claimlock_pool();
         Self {
-            client,
+            late_writes,
             executor,
             starvation_timeout: starvation_timeout
                 .or_else(|| Some(pool.as_ref()?.starvation_timeout())),
@@ -72,13 +71,12 @@ impl<'a, D: Executor> Session<'a, D> {
 
     /// Sends the late writes of earlier invocations, so that the intent sees them.
     pub(super) async fn catch_up(&mut self, reference: &str) -> Result<(), DatabaseError> {
-        let late_writes = &self.client.shared.late_writes;
-        for write in late_writes.of(reference) {
+        for write in self.late_writes.of(reference) {
             self.connect().await?;
             let result = self.query(write.statement, &write.parameters()).await;
             // A refusal may be due to this executor, such as an aborted transaction, so the write stays.
             if result.is_ok() && write.conclude(result) {
-                late_writes.remove(&write);
+                self.late_writes.remove(&write);
             }
         }
         Ok(())
@@ -135,8 +133,7 @@ impl<'a, D: Executor> Session<'a, D> {
 impl<D> Drop for Session<'_, D> {
     fn drop(&mut self) {
         if let Some(write) = self.due.take() {
-            let shared = &self.client.shared;
-            (shared.late_writes).add(write, self.pool.take(), &shared.background);
+            self.late_writes.add(write, self.pool.take());
         }
     }
 }

@@ -1,11 +1,11 @@
 //! `once`, and what it shares with `call_once`. `docs/internals/step-protocol.md` specifies their protocol.
 
-use super::executor::{SCHEMA_VERSION, classify, log_notices, millis, millis_or};
+use super::executor::{classify, log_notices, millis};
+use super::owner::Owner;
 use super::progress::Use;
 use super::{BoxError, DatabaseError, EffectError, Executor, RETRY_AFTER, Transaction};
 use crate::Claim;
-use crate::internal::ids::hex;
-use crate::pending_grant::DEFAULT_LEASE;
+use crate::internal::ids;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -14,14 +14,14 @@ use std::time::Duration;
 const BEGIN: &str = "SELECT claimlock_begin($1)";
 const FINISH: &str = "SELECT claimlock_finish($1, $2, $3)";
 
-const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 3600);
+pub(super) const RESULT: &str = "the step's result";
 pub(super) const UNFINISHED: &str = "it was cancelled, panicked or is still running";
 
 /// A step's name and options. A string converts into one with the defaults.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Step {
-    name: String,
+    pub(super) name: String,
     idle_timeout: Option<Duration>,
     rerun_after: Option<Duration>,
     pub(super) starvation_timeout: Option<Duration>,
@@ -95,71 +95,92 @@ impl Claim {
         E: From<EffectError>,
         F: Future<Output = Result<T, E>>,
     {
-        let step = Running::start(self, step.into(), None)?;
+        Owner::of(self)?
+            .once(transaction, step.into(), work)
+            .await?
+    }
+}
+
+impl Owner {
+    /// The inner error is that of `work`.
+    pub(super) async fn once<'a, D, T, E, F>(
+        &self,
+        transaction: &'a D,
+        step: Step,
+        work: impl FnOnce(&'a D) -> F,
+    ) -> Result<Result<T, E>, EffectError>
+    where
+        D: Transaction,
+        T: Serialize + DeserializeOwned,
+        F: Future<Output = Result<T, E>>,
+    {
+        let step = Running::start(self, step, None);
         if let Some(replayed) = step.track(step.begin(transaction).await)? {
-            return Ok(replayed);
+            return Ok(Ok(replayed));
         }
-        let text = encode(work(transaction).await?)?;
-        let result = decode(&text)?;
+        let (text, result) = match work(transaction).await {
+            Ok(result) => encode(RESULT, result)?,
+            Err(error) => return Ok(Err(error)),
+        };
         step.query(transaction, FINISH, &[&text, ""]).await?;
-        Ok(result)
+        Ok(Ok(result))
     }
 }
 
 pub(super) struct Running<'a> {
-    pub(super) claim: &'a Claim,
-    pub(super) id: Use,
+    pub(super) owner: &'a Owner,
+    pub(super) reference: String,
+    /// Set if the claim tracks this step. It tracks a resumable function in place of its steps.
+    id: Option<Use>,
     /// The first parameter of every statement.
     pub(super) arguments: String,
 }
 
 impl<'a> Running<'a> {
-    pub(super) fn start(
-        claim: &'a Claim,
-        step: Step,
-        invocation: Option<&str>,
-    ) -> Result<Self, EffectError> {
-        let reference = claim.derive_reference(&step.name);
-        let mut progress = claim.progress();
-        let id = progress.next_use(reference.clone().unwrap_or_default());
-        let reference =
-            reference.inspect_err(|error| progress.mark_unresolved(&id, error.clone()))?;
-        let arguments = json!({
-            "version": SCHEMA_VERSION,
-            "claim": hex(claim.granted.identity()),
-            "request": hex(claim.granted.request_digest()),
-            "id": reference,
-            "attempt": progress.attempt(),
-            "invocation": invocation,
-            "scope": claim.message().scope,
-            "key": claim.message().key,
-            "name": step.name,
-            "lease_ms": millis_or(claim.message().lease, DEFAULT_LEASE),
-            "retention_ms": millis_or(claim.message().retention, DEFAULT_RETENTION),
-            "idle_timeout_ms": step.idle_timeout.map(millis),
-            "rerun_after_ms": step.rerun_after.map(millis),
-        })
-        .to_string();
+    pub(super) fn start(owner: &'a Owner, step: Step, invocation: Option<&str>) -> Self {
+        let reference = ids::reference(&owner.identity, &step.name);
+        let Owner { arguments, .. } = owner.with([
+            ("id", json!(reference)),
+            ("name", json!(step.name)),
+            ("invocation", json!(invocation)),
+            ("idle_timeout_ms", json!(step.idle_timeout.map(millis))),
+            ("rerun_after_ms", json!(step.rerun_after.map(millis))),
+        ]);
+        let progress = (owner.progress()).filter(|_| arguments["resumable"].is_null());
         let step = Self {
-            claim,
-            id,
-            arguments,
+            owner,
+            id: progress.map(|mut progress| progress.next_use(reference.clone())),
+            reference,
+            arguments: arguments.to_string(),
         };
-        progress.mark_unresolved(&step.id, step.in_flight(false, UNFINISHED.into()));
-        Ok(step)
+        step.mark(Some(step.in_flight(false, UNFINISHED.into())));
+        step
+    }
+
+    /// Sets the error that the claim reports for this step, or resolves the step.
+    pub(super) fn mark(&self, unresolved: Option<EffectError>) {
+        if let (Some(id), Some(mut progress)) = (&self.id, self.owner.progress()) {
+            match unresolved {
+                Some(error) => progress.mark_unresolved(id, error),
+                None => progress.resolve(id),
+            }
+        }
+    }
+
+    /// Sets the error that remains if its future is dropped.
+    pub(super) fn mark_pending(&self) {
+        self.mark(Some(self.in_flight(true, UNFINISHED.into())));
     }
 
     /// Tells the claim whether the step is resolved.
     pub(super) fn track<T>(&self, result: Result<T, EffectError>) -> Result<T, EffectError> {
         match &result {
-            Ok(_) | Err(EffectError::NoEffect(_)) => self.claim.progress().resolve(&self.id),
+            Ok(_) | Err(EffectError::NoEffect(_)) => self.mark(None),
             Err(error) => {
                 if error.is_pending() {
-                    tracing::warn!(reference = self.id.reference, %error, "call is pending");
+                    tracing::warn!(reference = self.reference, %error, "call is pending");
                 }
-                self.claim
-                    .progress()
-                    .mark_unresolved(&self.id, error.clone());
+                self.mark(Some(error.clone()));
             }
         }
         result
@@ -174,11 +195,11 @@ impl<'a> Running<'a> {
         if reply["action"] != "run" {
             return stored_result(&reply).map(Some);
         }
-        self.claim.progress().start_work()?;
+        self.owner.start_work()?;
         Ok(None)
     }
 
-    async fn query(
+    pub(super) async fn query(
         &self,
         database: &impl Executor,
         statement: &str,
@@ -198,18 +219,12 @@ impl<'a> Running<'a> {
             Some("55P03") => self.in_flight(false, error.into()),
             _ => classify(error),
         })?;
-        let reply: Value = serde_json::from_str(&text.unwrap_or_default()).map_err(|error| {
-            EffectError::Usage(format!(
-                "the executor did not return the value of {statement}: {error}"
-            ))
-        })?;
-        log_notices(&reply);
-        Ok(reply)
+        parse_reply(statement, text)
     }
 
     pub(super) fn in_flight(&self, is_pending: bool, cause: BoxError) -> EffectError {
         EffectError::InFlight {
-            reference: self.id.reference.clone(),
+            reference: self.reference.clone(),
             is_pending,
             retry_after: RETRY_AFTER,
             cause: cause.into(),
@@ -217,22 +232,32 @@ impl<'a> Running<'a> {
     }
 }
 
-pub(super) fn encode(result: impl Serialize) -> Result<String, EffectError> {
-    serde_json::to_string(&result).map_err(|error| {
+pub(super) fn parse_reply(statement: &str, text: Option<String>) -> Result<Value, EffectError> {
+    let reply: Value = serde_json::from_str(&text.unwrap_or_default()).map_err(|error| {
         EffectError::Usage(format!(
-            "the step's result cannot be stored as JSON: {error}"
+            "the executor did not return the value of {statement}: {error}"
         ))
-    })
+    })?;
+    log_notices(&reply);
+    Ok(reply)
 }
 
-pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EffectError> {
+/// Returns the JSON of `value`, and the copy that it restores.
+pub(super) fn encode<T: Serialize + DeserializeOwned>(
+    what: &str,
+    value: T,
+) -> Result<(String, T), EffectError> {
+    let text = serde_json::to_string(&value)
+        .map_err(|error| EffectError::Usage(format!("{what} cannot be stored as JSON: {error}")))?;
+    decode(what, &text).map(|copy| (text, copy))
+}
+
+pub(super) fn decode<T: DeserializeOwned>(what: &str, text: &str) -> Result<T, EffectError> {
     serde_json::from_str(text).map_err(|error| {
-        EffectError::Usage(format!(
-            "the step's result cannot be restored from JSON: {error}"
-        ))
+        EffectError::Usage(format!("{what} cannot be restored from JSON: {error}"))
     })
 }
 
 pub(super) fn stored_result<T: DeserializeOwned>(reply: &Value) -> Result<T, EffectError> {
-    decode(reply["result"].as_str().unwrap_or_default())
+    decode(RESULT, reply["result"].as_str().unwrap_or_default())
 }

@@ -2,7 +2,7 @@
 
 use crate::effects::EffectError;
 #[cfg(feature = "effects")]
-use crate::effects::{BoxError, Executor, Recovery, Step, Transaction};
+use crate::effects::{AnyClaim, BoxError, Executor, Recovery, Step, Transaction};
 use crate::internal::proto;
 use crate::{Claim, Failure, Loss};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
@@ -203,6 +203,14 @@ impl Claimed {
     /// panic frees the key under either policy.
     pub fn set_no_effect(&self) {
         self.state().no_effect = true;
+    }
+}
+
+#[cfg(feature = "effects")]
+impl AnyClaim for Claimed {
+    fn claimlock_use(&self) -> &Claim {
+        self.mark_used();
+        self.claim()
     }
 }
 

@@ -1,0 +1,265 @@
+//! Resumable functions. `docs/internals/step-protocol.md` specifies their protocol.
+
+use super::executor::{classify, millis};
+use super::late::LateWrites;
+use super::owner::Owner;
+use super::run::{Steps, Store};
+use super::step::{Running, decode, encode, parse_reply, stored_result};
+use super::{BoxError, EffectError, Executor};
+use crate::Claim;
+use futures_util::future::{BoxFuture, FutureExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+const OPEN: &str = "SELECT claimlock_open($1, $2)";
+const CLOSE: &str = "SELECT claimlock_close($1, $2, $3)";
+const FAIL: &str = "SELECT claimlock_fail($1)";
+const TAKE: &str = "SELECT claimlock_take($1)";
+
+const SCHEMA_VERSION: u32 = 2;
+pub(super) const INPUT: &str = "the function's input";
+pub(super) const OUTPUT: &str = "the function's result";
+
+/// A [`Claim`], or the middleware's `Claimed`.
+pub trait AnyClaim: Sync {
+    /// Notes that the handler has used the claim.
+    #[doc(hidden)]
+    fn claimlock_use(&self) -> &Claim;
+}
+
+impl AnyClaim for Claim {
+    fn claimlock_use(&self) -> &Claim {
+        self
+    }
+}
+
+type Function<I, T, E> = dyn Fn(Steps, I) -> BoxFuture<'static, Result<T, E>> + Send + Sync;
+
+/// A function whose input `I` is stored with its steps, so that a *resumer* can finish it if the
+/// caller crashes. Create it once, and share it in an `Arc`.
+///
+/// **A resumer never starts the first step, and does start every later one**, so the payment must be
+/// the first. Return a decline as a result `T`: an error means "try again".
+pub struct Resumable<I, T, E = BoxError> {
+    name: String,
+    function: Box<Function<I, T, E>>,
+    delay: Duration,
+    give_up_after: Duration,
+    /// A resumer's. Those of `run` belong to the claim's client.
+    late_writes: LateWrites,
+}
+
+/// The numbers of functions that [`Resumable::resume`] has run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Resumed {
+    /// These have a result.
+    pub finished: usize,
+    /// These are logged, and tried again later.
+    pub failed: usize,
+}
+
+impl<I, T, E> Resumable<I, T, E>
+where
+    I: Serialize + DeserializeOwned,
+    T: Serialize + DeserializeOwned,
+    E: From<EffectError> + Into<BoxError>,
+{
+    /// Defines a function. Its name must be unique within the database.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `name` is empty.
+    pub fn new<F: Future<Output = Result<T, E>> + Send + 'static>(
+        name: impl Into<String>,
+        function: impl Fn(Steps, I) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let name: String = name.into();
+        assert!(!name.is_empty(), "the function's name must not be empty");
+        Self {
+            name,
+            function: Box::new(move |steps, input| function(steps, input).boxed()),
+            delay: Duration::from_secs(60),
+            give_up_after: Duration::from_secs(72 * 3600),
+            late_writes: LateWrites::default(),
+        }
+    }
+
+    /// Sets how long resumers wait after a step starts. It doubles with each try. The default is 1 minute.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `delay` is zero.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        assert!(!delay.is_zero(), "delay must be positive");
+        Self { delay, ..self }
+    }
+
+    /// Sets the age at which resumers leave the function to an operator. The default is 72 hours.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `age` is zero.
+    #[must_use]
+    pub fn give_up_after(mut self, age: Duration) -> Self {
+        assert!(!age.is_zero(), "give_up_after must be positive");
+        self.give_up_after = age;
+        self
+    }
+
+    /// Stores `input` and runs the function, or returns its stored result. Every run gets the first
+    /// input that was stored. Input and result are unencrypted JSON of at most 64 KiB.
+    ///
+    /// `database` is as for [`Claim::call_once`], and must be the one that has the steps.
+    ///
+    /// # Errors
+    ///
+    /// Returns the function's error if no step has happened. Otherwise that is the cause of an
+    /// [`EffectError::InFlight`], and the claim is [unresolved](Claim::unresolved_step). It also is
+    /// after any other [`EffectError`] of `run` itself, and if the future is dropped.
+    pub async fn run(
+        &self,
+        claim: &impl AnyClaim,
+        database: &impl Executor,
+        input: I,
+    ) -> Result<T, E> {
+        let owner = Owner::of(claim.claimlock_use())?.with([
+            ("version", json!(SCHEMA_VERSION)),
+            ("function", json!(self.name)),
+            ("delay_ms", json!(millis(self.delay))),
+            ("give_up_ms", json!(millis(self.give_up_after))),
+        ]);
+        let step = self.start(&owner);
+        let started = claim.claimlock_use().progress().start_run(&self.name);
+        let started = started.or_else(|error| step.track(Err(error)))?;
+        let result = self.attempt(&step, database, input).await;
+        // The function's `set_no_effect` says nothing about the claim's other steps.
+        claim.claimlock_use();
+        let result = step.track(result)??;
+        started.disarm();
+        Ok(result)
+    }
+
+    /// The inner error is that of a function that has not begun.
+    async fn attempt(
+        &self,
+        step: &Running<'_>,
+        database: &impl Executor,
+        input: I,
+    ) -> Result<Result<T, E>, EffectError> {
+        let (input, _) = encode(INPUT, input)?;
+        let opened = step.query(database, OPEN, &[&input]).await?;
+        if opened["action"] != "run" {
+            return stored_result(&opened).map(Ok);
+        }
+        step.owner.mark_worked();
+        step.mark_pending();
+        let failure = match self.perform(step, database, &opened).await {
+            Ok(result) => return Ok(Ok(result)),
+            Err(failure) => failure,
+        };
+        match step.query(database, FAIL, &[]).await {
+            Ok(reply) if reply["action"] == "discard" => Ok(Err(failure)),
+            Ok(reply) if reply["action"] == "replay" => {
+                let (reference, error): (_, BoxError) = (&step.reference, failure.into());
+                tracing::warn!(reference, %error, "run failed, but its function has a result");
+                stored_result(&reply).map(Ok)
+            }
+            _ => Err(step.in_flight(true, failure.into())),
+        }
+    }
+
+    /// Finishes up to 100 functions that are due, one at a time. Call this every minute. It needs no
+    /// Claimlock server, and several processes may call it at once.
+    ///
+    /// Dropping the future can leave a call pending, so stop it with [`Self::resume_until`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the next function cannot be read. A function's error or panic is logged and counted.
+    pub async fn resume(&self, database: &impl Executor) -> Result<Resumed, EffectError> {
+        (self.resume_until(database, 100, std::future::pending())).await
+    }
+
+    /// Like [`Self::resume`], for up to `limit` functions. It starts none after `stop` has completed.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::resume`].
+    pub async fn resume_until(
+        &self,
+        database: &impl Executor,
+        limit: usize,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Resumed, EffectError> {
+        let (mut resumed, mut stop) = (Resumed::default(), std::pin::pin!(stop));
+        while resumed.finished + resumed.failed < limit && stop.as_mut().now_or_never().is_none() {
+            let taken = database.query_text(TAKE, &[&self.name]).await;
+            let taken = parse_reply(TAKE, taken.map_err(classify)?)?;
+            if taken["action"] != "run" {
+                break;
+            }
+            let run = AssertUnwindSafe(async {
+                let owner = Owner::resumer(&taken["step"], &self.late_writes);
+                let owner = owner.ok_or("the stored identity is invalid")?;
+                let result = self.perform(&self.start(&owner), database, &taken).await;
+                result.map(drop).map_err(Into::<BoxError>::into)
+            });
+            let result = run.catch_unwind().await;
+            if let Err(error) = result.unwrap_or_else(|_| Err("the function panicked".into())) {
+                let (function, reference) = (&self.name, taken["step"]["id"].as_str());
+                tracing::warn!(function, reference, %error, "failed to resume function");
+                resumed.failed += 1;
+            } else {
+                resumed.finished += 1;
+            }
+        }
+        Ok(resumed)
+    }
+
+    /// Like [`Client::finish`](crate::Client::finish), for the late writes of a resumer's calls.
+    pub async fn finish(&self, timeout: Duration) {
+        self.late_writes.finish(timeout).await;
+    }
+
+    fn start<'a>(&self, owner: &'a Owner) -> Running<'a> {
+        Running::start(owner, format!("resumable:{}", self.name).into(), None)
+    }
+
+    /// Calls the function with the input in `reply`, and stores its result.
+    async fn perform(
+        &self,
+        step: &Running<'_>,
+        database: &impl Executor,
+        reply: &Value,
+    ) -> Result<T, E> {
+        let owner = step.owner.with([("resumable", json!(step.reference))]);
+        let input = reply["input"].as_str().unwrap_or_default();
+        let (result, done) = self.call(Store::Database(owner.clone()), input).await?;
+        let owner = owner.with([("done", json!(done))]);
+        let closed = (self.start(&owner).query(database, CLOSE, &[&result, ""])).await?;
+        Ok(stored_result(&closed)?)
+    }
+
+    /// Returns the result as JSON, and the steps' names.
+    pub(super) async fn call(&self, store: Store, input: &str) -> Result<(String, Vec<String>), E> {
+        let steps = Steps::new(store);
+        let run = steps.0.clone();
+        let _ending = run.ended.clone().drop_guard();
+        let input = decode(INPUT, input)?;
+        let result = (self.function)(steps, input).await?;
+        let done = run.end()?;
+        Ok((encode(OUTPUT, result)?.0, done))
+    }
+}
+
+impl<I, T, E> fmt::Debug for Resumable<I, T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Resumable").field(&self.name).finish()
+    }
+}
