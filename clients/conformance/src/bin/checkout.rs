@@ -13,6 +13,7 @@ use claimlock_client::{Acquisition, Client, Lock, Policy, Settings, WorkError};
 use claimlock_conformance::report::line;
 use clap::Parser;
 use deadpool_postgres::{Manager, Pool};
+use futures_util::FutureExt as _;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
@@ -115,7 +116,7 @@ async fn protect(State(app): State<App>, request: Request<Body>) -> Response {
             tokio::spawn(async move { app.send("hook", &key, "").await });
         }
     });
-    checkout.layer(layer).call(request, app).await
+    checkout.layer(layer).call(request, app).boxed().await
 }
 
 async fn resume(State(app): State<App>, Extension(function): Extension<Checkout>) -> Response {
