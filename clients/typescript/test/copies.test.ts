@@ -37,6 +37,15 @@ test("NoEffect frees only the inner claim", async () => {
   await assert.rejects(other.idempotent(outer, noEffect), errors.Uncertain);
 });
 
+test("a resumable function accepts another copy's claim", async () => {
+  const { Resumable }: typeof import("../src/effects.js") = await import(`${directory}/effects.js`);
+  const database = { queryText: async () => JSON.stringify({ action: "replay", result: "7" }) };
+  const run = w.client.idempotent({ key: unique("key") }, (claim) =>
+    new Resumable("f", noEffect).run(claim, database, 1),
+  );
+  assert.equal((await run).value, 7);
+});
+
 test("Express layers share a claim", async (t) => {
   const handler = t.mock.fn(noEffect);
   const layers = [idempotency(options()), copyExpress.idempotency(options())];

@@ -57,7 +57,7 @@ interface Step {
   readonly name: string;
   readonly isCall: boolean;
   isSent?: boolean;
-  stored?: (StoredResult & { readonly by: RehearsedRun }) | undefined;
+  stored?: StoredResult;
 }
 
 /** What outlives a run. `tried` has the boundaries at which a run was interrupted. */
@@ -69,7 +69,6 @@ class RehearsedRun {
   #position = 0;
   #uses = 0;
   #isInterrupted = false;
-  #hasOnceFailed = false;
   /** Kept, because the function may catch it. */
   #mistake: ClaimlockError | undefined;
   #stop: (error: unknown) => void = () => {};
@@ -94,7 +93,7 @@ class RehearsedRun {
       if (this.#position < steps.length) {
         this.#varies("returned");
       }
-      const stored = await this.#encode(result, "the function's result");
+      const stored = await this.#encode(result, resumable);
       this.#boundary("return");
       return stored;
     } catch (error) {
@@ -108,12 +107,7 @@ class RehearsedRun {
 
   async once<D, T>(transaction: D, name: string, work: (transaction: D) => PromiseLike<T> | T): Promise<T> {
     const step = await this.#reach(name, false);
-    try {
-      step.stored ??= await this.#encode(await work(transaction), `the result of step "${name}"`);
-    } catch (error) {
-      this.#hasOnceFailed = true;
-      throw error;
-    }
+    step.stored ??= await this.#encode(await work(transaction), step);
     this.#position++;
     return decode(step.stored);
   }
@@ -122,23 +116,23 @@ class RehearsedRun {
     checkCall(call);
     const step = await this.#reach(name, true);
     this.#position++;
-    step.stored ??= await this.#encode(await this.#call(step, call), `the result of step "${name}"`);
+    step.stored ??= await this.#call(step, call);
     return decode(step.stored);
   }
 
-  async #call(step: Step, call: ExternalCall<unknown>): Promise<unknown> {
+  async #call(step: Step, call: ExternalCall<unknown>): Promise<StoredResult> {
     const reference = referenceOf(Buffer.from(JSON.stringify([this.#history.scope, this.#history.key])), step.name);
     if (step.isSent) {
       const found = (await call.recover(reference)) ?? NOT_FOUND;
-      return found === NOT_FOUND ? this.#fail(`recover of step "${step.name}" did not find the call`) : found;
+      return found === NOT_FOUND
+        ? this.#fail(`recover of step "${step.name}" did not find the call`)
+        : this.#encode(found, step);
     }
     step.isSent = true;
     try {
-      const result = await call.run(reference);
-      // The next run gets its result from `recover`, which would hide a mistake in this one.
-      await this.#encode(result, `the result of step "${step.name}"`);
+      const stored = await this.#encode(await call.run(reference), step);
       this.#boundary(`after ${step.name}`);
-      return result;
+      return stored;
     } catch (error) {
       if (error instanceof NoEffect) {
         step.isSent = false;
@@ -156,9 +150,8 @@ class RehearsedRun {
       // The function might catch an error and go on.
       await new Promise(() => {});
     }
-    const earlier = steps.findIndex((step) => step.name === name);
-    if (earlier >= 0 && earlier < this.#position) {
-      this.#rollBack(earlier, name);
+    if (steps.slice(0, this.#position).some((step) => step.name === name)) {
+      this.#fail(`the name "${name}" is used twice: give each step its own name, and retry only a step that failed`);
     }
     if (!tried.has("return")) {
       steps[this.#position] ??= { name, isCall };
@@ -174,19 +167,6 @@ class RehearsedRun {
     return step;
   }
 
-  /** A name may be used again only if its transaction has failed, and is being retried. */
-  #rollBack(position: number, name: string): void {
-    const undone = this.#history.steps.slice(position, this.#position);
-    if (!this.#hasOnceFailed || undone.some(({ isCall }) => isCall)) {
-      this.#fail(`the name "${name}" is used twice: give each step its own name, and never retry around callOnce`);
-    }
-    for (const step of undone.filter(({ stored }) => stored?.by === this)) {
-      step.stored = undefined;
-    }
-    this.#position = position;
-    this.#hasOnceFailed = false;
-  }
-
   #boundary(name: string): void {
     const { interrupt, tried } = this.#history;
     if (interrupt && !tried.has(name)) {
@@ -196,12 +176,12 @@ class RehearsedRun {
     }
   }
 
-  async #encode(value: unknown, subject: string): Promise<StoredResult & { by: RehearsedRun }> {
+  async #encode(value: unknown, { name }: { name: string }): Promise<StoredResult> {
     try {
       const { result, types } = await encode(value);
-      return { result: checkSize(result, "it"), types, by: this };
+      return { result: checkSize(result, "it"), types };
     } catch (error) {
-      return this.#fail(`${subject} cannot be stored: ${Object(error).message}`, error);
+      return this.#fail(`the result of "${name}" cannot be stored: ${Object(error).message}`, error);
     }
   }
 

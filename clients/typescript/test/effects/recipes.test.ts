@@ -6,17 +6,25 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
 import { promisify } from "node:util";
+import { Module } from "@nestjs/common";
+import { NestFactory } from "@nestjs/core";
+import { ScheduleModule } from "@nestjs/schedule";
 import { type ExternalCall, NOT_FOUND } from "../../src/effects.js";
 import { CallPending, NoEffect } from "../../src/index.js";
 import { freePort, PACKAGE, unique } from "../support.js";
-import { world } from "../web/support.js";
+import { gate, world } from "../web/support.js";
 import { recipe, recipes } from "./recipes.js";
-import { claimed, postgres } from "./support.js";
+import { claimed, makeDue, postgres, timesOut } from "./support.js";
 
 const { bankCharge } = await recipe("bank");
 const { stripeCharge } = await recipe("stripe-charge");
 const { neverConnected } = await recipe("never-connected");
-const { url, pool } = await postgres();
+const { url, pool, beforeStop } = await postgres();
+const { hostname, port, username, pathname } = new URL(url);
+Object.assign(process.env, { PGHOST: hostname, PGPORT: port, PGUSER: username, PGDATABASE: pathname.slice(1) });
+const example = await recipe("checkout");
+beforeStop(() => Promise.all([example.pool.end(), example.callPool.end()]));
+await pool.query("ALTER TABLE orders ADD charge text; CREATE TABLE report AS SELECT 0 AS orders");
 const w = world();
 
 type Fault = "none" | "decline" | "reset" | "reset and stop" | "redirect";
@@ -154,25 +162,52 @@ for (const [name, fault, send, isUnsent] of controls) {
 }
 
 test("the first example orders once and fences", async (t) => {
-  const { hostname, port: databasePort, username, pathname } = new URL(url);
-  Object.assign(process.env, {
-    PGHOST: hostname,
-    PGPORT: databasePort,
-    PGUSER: username,
-    PGDATABASE: pathname.slice(1),
-  });
-  const example = await recipe("checkout");
-  t.after(() => Promise.all([example.pool.end(), example.callPool.end()]));
-  await pool.query("ALTER TABLE orders ADD charge text; CREATE TABLE report AS SELECT 0 AS orders");
   const { port, start } = await provider(t);
   await start();
+  process.env.BANK_URL = `http://127.0.0.1:${port}`;
   for (const key of Array(2).fill(unique("key"))) {
     await using claim = await claimed(w.client, key);
-    assert.deepEqual(await example.checkout(claim, `http://127.0.0.1:${port}`), { charge: "ch_0" });
+    assert.deepEqual(await example.checkout.run(claim, example.callPool, { cents: 500 }), { charge: "ch_0" });
   }
-  await w.client.withLock("report", {}, example.updateReport);
+  await w.client.withLock("report", {}, (await recipe("report")).updateReport);
   assert.deepEqual((await pool.query("TABLE report")).rows, [{ orders: 1 }]);
 });
+
+/** Each starts a resumer, and returns the function that shuts it down. */
+const schedulers: Record<string, (t: TestContext) => Promise<() => Promise<unknown>>> = {
+  async "the loop"() {
+    const stop = new AbortController();
+    const loop = (await recipe("resume-loop")).resumeUntil(stop.signal);
+    return () => Promise.all([loop, stop.abort()]);
+  },
+  async NestJS(t) {
+    @Module({ imports: [ScheduleModule.forRoot()], providers: [(await recipe("nest-resumer")).CheckoutResumer] })
+    class App {}
+    const setInterval = globalThis.setInterval;
+    t.mock.method(globalThis, "setInterval", (tick: () => void) => setInterval(tick, 10));
+    const app = await NestFactory.createApplicationContext(App, { logger: false });
+    return () => app.close();
+  },
+};
+for (const [name, schedule] of Object.entries(schedulers)) {
+  test(`${name}: a shutdown finishes the running function, and starts no other`, async (t) => {
+    await pool.query("TRUNCATE claimlock_resumables");
+    const [started, found] = [gate(), gate()];
+    const recover = () => Promise.all([found.opened, started.open()]).then(() => PAID);
+    t.mock.method(example.services, "charge", () => ({ run: timesOut.run, recover }));
+    for (const key of [unique("key"), unique("key")]) {
+      await using claim = await claimed(w.client, key);
+      await assert.rejects(example.checkout.run(claim, pool, { cents: 500 }), CallPending);
+      await makeDue(pool, key);
+    }
+    const shutDown = await schedule(t);
+    await started.opened;
+    const stopping = shutDown();
+    setImmediate(found.open);
+    await stopping;
+    assert.deepEqual((await pool.query("SELECT tries FROM claimlock_resumables")).rows, [{ tries: 0 }]);
+  });
+}
 
 // Last, because its control drops the tables.
 test("drizzle-kit push keeps the tables and the view", async () => {

@@ -6,7 +6,7 @@ import { createInterface } from "node:readline";
 import { after, test } from "node:test";
 import { inspect } from "node:util";
 import pg from "pg";
-import { type Database, NOT_FOUND, type SqlExecutor } from "../../src/effects.js";
+import { type Database, NOT_FOUND, Resumable, type SqlExecutor } from "../../src/effects.js";
 import {
   CallPending,
   type Claim,
@@ -26,6 +26,10 @@ export const executor = (database: pg.Pool | pg.PoolClient): SqlExecutor => ({
   queryText: async (text, values) =>
     (await database.query({ text, values: [...values], rowMode: "array" })).rows[0]?.[0],
 });
+
+/** Lets the delay of a key's functions pass. */
+export const makeDue = (pool: pg.Pool, key: string) =>
+  pool.query("UPDATE claimlock_resumables SET due_at = '-infinity' WHERE step->>'key' = $1", [key]);
 
 /** Starts a PostgreSQL with the schema for the tests of a file. `beforeStop` registers the closing of other pools. */
 export async function postgres(): Promise<{ url: string; pool: pg.Pool; beforeStop(close: () => unknown): void }> {
@@ -189,6 +193,24 @@ export function testDriver<D extends Database>(
       first.reference("b"),
     );
     await retry.complete();
+  });
+
+  test(`${name}: a resumer finishes a function`, async () => {
+    const checkout = new Resumable(unique("checkout"), async (steps, input: { note: string }) => {
+      await steps.callOnce<string>(autocommit, "charge", { ...timesOut, recover: () => "paid" });
+      await transaction((tx) =>
+        steps.once(tx, "order", async () => void (await execute(tx, `INSERT INTO orders VALUES ('${steps.key}')`))),
+      );
+      return new Set([input.note]);
+    });
+    const first = await claimed(w.client);
+    await assert.rejects(checkout.run(first, autocommit, { note: '27" \\n' }), CallPending);
+    await assert.rejects(first.complete(), CallPending);
+    await makeDue(pool, first.key);
+    assert.deepEqual(await checkout.resume(autocommit), { finished: 1, failed: 0 });
+    const retry = await claimed(w.client, first.key);
+    assert.deepEqual(await checkout.run(retry, autocommit, { note: "" }), new Set(['27" \\n']));
+    assert.equal(await count(first.key), 1);
   });
 
   test(`${name}: fence`, async () => {

@@ -1,0 +1,126 @@
+// What is specific to this client. tests/effects has the protocol, and support.ts the drivers.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import pg from "pg";
+import { transaction } from "../../conformance/transaction.js";
+import { type Database, NOT_FOUND, Resumable, type ResumableSteps } from "../../src/effects.js";
+import { CallPending, Uncertain } from "../../src/index.js";
+import { unique } from "../support.js";
+import { adapters, type Handler, listen } from "../web/adapters.js";
+import { kindOf, world } from "../web/support.js";
+import { claimed, executor, makeDue, never, postgres, timesOut } from "./support.js";
+
+const { url, pool } = await postgres();
+const w = world();
+const define = (work: (steps: ResumableSteps) => unknown) => new Resumable<unknown, unknown>(unique("f"), work);
+const pays = { run: () => "paid", recover: () => NOT_FOUND };
+const isRecovered = { ...timesOut, recover: () => "paid" };
+
+async function leavePending(resumable: Resumable<unknown, unknown>): Promise<void> {
+  await using claim = await claimed(w.client);
+  await assert.rejects(resumable.run(claim, pool, null), CallPending);
+  await makeDue(pool, claim.key);
+}
+
+for (const [name, adapter] of Object.entries(adapters)) {
+  test(`${name}: a caught failure is not stored, and a run uses the claim`, async (t) => {
+    const checkout = define((steps) => steps.callOnce<string>(pool, "charge", isRecovered));
+    // A 401 is stored only if the claim was used.
+    const handler = t.mock.fn<Handler>(async (claim) =>
+      Response.json(await checkout.run(claim, pool, null).catch(String), { status: 401 }),
+    );
+    const onStoreError = t.mock.fn();
+    const options = { client: w.client, shared: true, onLeaseOver: "takeOver", onStoreError } as const;
+    const post = await listen(t, await adapter(handler, options));
+    assert.deepEqual(
+      [kindOf(await post()), (await post()).text, (await post()).text],
+      ["in-flight", '"paid"', '"paid"'],
+    );
+    assert.deepEqual([handler.mock.callCount(), onStoreError.mock.callCount()], [2, 1]);
+  });
+}
+
+const order = (steps: ResumableSteps, tx: Database) => steps.once(tx, "order", () => 1);
+const mistakes: [string, (steps: ResumableSteps, outer: pg.PoolClient) => unknown, RegExp][] = [
+  [
+    "a caught SQL error",
+    (s) => transaction(pool, (tx) => order(s, tx).then(() => tx.query("?").catch(String))),
+    /not committed/,
+  ],
+  ["a transaction around run", order, /not committed/],
+  ["parallel steps", (s) => Promise.allSettled([s.callOnce(pool, "a", pays), s.callOnce(pool, "b", pays)]), /in turn/],
+];
+for (const [name, mistake, message] of mistakes) {
+  test(`${name} leaves a function pending`, async () => {
+    const request = { key: unique("key"), onLeaseOver: "markUncertain" } as const;
+    const running = w.client.idempotent(request, (claim) =>
+      transaction(pool, (outer) =>
+        define((steps) => steps.callOnce(pool, "charge", pays).then(() => mistake(steps, outer))).run(
+          claim,
+          pool,
+          null,
+        ),
+      ),
+    );
+    await assert.rejects(running, (error) => error instanceof CallPending && message.test(String(error.cause)));
+    await assert.rejects(w.client.idempotent(request, never), Uncertain);
+  });
+}
+
+test("a run adds two statements, and its steps end with it", async (t) => {
+  const database = executor(pool);
+  const { mock } = t.mock.method(database, "queryText");
+  let late: () => Promise<unknown> = never;
+  const checkout = define((steps) => {
+    late = () => steps.callOnce(database, "charge", pays);
+  });
+  await checkout.run(await claimed(w.client), database, null);
+  await assert.rejects(late(), /after its function had ended/);
+  assert.equal(mock.callCount(), 2);
+});
+
+test("bad arguments are refused", async () => {
+  const uses = {
+    name: () => new Resumable("", never),
+    delay: () => new Resumable("f", never, { delay: 0 }),
+    giveUpAfter: () => new Resumable("f", never, { giveUpAfter: Number.NaN }),
+    limit: () => define(never).resume(pool, { limit: -1 }),
+    claim: () => define(never).run(undefined, pool, null),
+    input: async () => define(never).run(await claimed(w.client), pool, { id: 1n }),
+  };
+  for (const [field, use] of Object.entries(uses)) {
+    await assert.rejects(async () => use(), { kind: "INVALID", message: new RegExp(`^${field}:`) });
+  }
+});
+
+test("resume counts failures, and stops at its limit", async () => {
+  const checkout = define((steps) => steps.callOnce(pool, "charge", timesOut));
+  await Promise.all([1, 2, 3].map(() => leavePending(checkout)));
+  assert.deepEqual(await checkout.resume(pool, { limit: 2 }), { finished: 0, failed: 2 });
+});
+
+for (const kind of ["an executor", "a connection"]) {
+  test(`a resumer withdraws an unsent call after an outage, on ${kind}`, async (t) => {
+    const client = new pg.Client(url);
+    await client.connect();
+    t.after(() => client.end());
+    const database = kind === "an executor" ? executor(client as pg.PoolClient) : client;
+    const query = client.query.bind(client);
+    const outage = t.mock.method(client, "query", (config: pg.QueryConfig) =>
+      /confirm|unsent|withdraw/.test(config.text) ? Promise.reject(new Error("EPIPE")) : query(config),
+    );
+    const { mock } = t.mock.method(process, "emitWarning");
+    let key = "";
+    const checkout = define(async (steps) => {
+      key = steps.key;
+      await steps.callOnce<string>(pool, "charge", isRecovered);
+      await steps.callOnce(database, "mail", pays);
+    });
+    await leavePending(checkout);
+    assert.deepEqual(await checkout.resume(pool), { finished: 0, failed: 1 });
+    assert.ok(mock.calls.some((call) => String(call.arguments[0]).includes("SELECT claimlock_resolve_unsent")));
+    outage.mock.restore();
+    await makeDue(pool, key);
+    assert.deepEqual(await checkout.resume(pool), { finished: 1, failed: 0 });
+  });
+}
