@@ -9,6 +9,8 @@ mod pools;
 mod provider;
 #[path = "effects/recipes.rs"]
 mod recipes;
+#[path = "effects/resumable.rs"]
+mod resumable;
 
 use axum::body::Body;
 use axum::routing::post;

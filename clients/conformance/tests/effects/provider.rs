@@ -1,7 +1,10 @@
 //! The reqwest recipe, in the sqlx recipe's checkout, against a provider that fails after charging.
 
-use crate::recipes::{bank::Bank, shop::Shop};
+use crate::pools::sqlx_pool;
+use crate::recipes::bank::Bank;
+use crate::recipes::shop::{Shop, checkout};
 use crate::{Fixture, count, require_send};
+use claimlock_client::testing::{Rehearsal, rehearse};
 use claimlock_client::{Effect, Request};
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
@@ -83,14 +86,14 @@ async fn provider_charges_once() {
         .unwrap();
     let (_closed, redirect) = closed_port();
     for (fault, is_control, first, last, charges) in [
-        ("none", false, "201", "201", 1),
-        ("decline", false, "402", "402", 1),
-        ("refuse", false, "without an effect", "201", 1),
-        ("reset", false, "is pending", "201", 1),
-        ("reset when reused", false, "is pending", "201", 1),
-        ("redirect", false, "is pending", "201", 1),
+        ("none", false, "Some", "Some", 1),
+        ("decline", false, "None", "None", 1),
+        ("refuse", false, "without an effect", "Some", 1),
+        ("reset", false, "is pending", "Some", 1),
+        ("reset when reused", false, "is pending", "Some", 1),
+        ("redirect", false, "is pending", "Some", 1),
         // The default client follows the redirect, and then reports a failure to connect.
-        ("redirect", true, "without an effect", "201", 2),
+        ("redirect", true, "without an effect", "Some", 2),
     ] {
         let (socket, url) = closed_port();
         let provider = Arc::new(Provider {
@@ -109,12 +112,14 @@ async fn provider_charges_once() {
         if fault == "reset when reused" {
             bank.find("other").await.unwrap();
         }
-        let shop = Shop::new(&f.url, bank).await.unwrap();
+        let (db, calls) = (sqlx_pool(&f.url), sqlx_pool(&f.url));
+        let shop = Arc::new(Shop { db, calls, bank });
+        let checkout = checkout(shop.clone());
         let key = format!("{fault} {is_control}");
         for expected in [first, last] {
             let claim = f.claim(&Request::new(&key)).await;
-            let outcome = match require_send(shop.checkout(&claim)).await {
-                Ok(response) => format!("{:?}", response.status),
+            let outcome = match require_send(checkout.run(&claim, &shop.calls, 4200)).await {
+                Ok(order) => format!("{order:?}"),
                 Err(error) => error.to_string(),
             };
             assert!(outcome.contains(expected), "{key}: {outcome}");
@@ -124,6 +129,12 @@ async fn provider_charges_once() {
             }
         }
         assert_eq!(provider.charges.lock().unwrap().len(), charges, "{key}");
+        if fault == "none" {
+            rehearse(&checkout, 4200, Rehearsal::default())
+                .await
+                .unwrap();
+            assert_eq!(provider.charges.lock().unwrap().len(), 2);
+        }
     }
-    assert_eq!(count(&db, "orders").await, 6);
+    assert_eq!(count(&db, "orders").await, 7);
 }

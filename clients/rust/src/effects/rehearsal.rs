@@ -16,7 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The schema's limit for an input or a result.
 const MAX_BYTES: usize = 65536;
-const MAX_RUNS: usize = 1000;
+/// Enough for 200 calls.
+const MAX_RUNS: usize = 402;
 const SAME_STEPS: &str = "every run must use the same step names in the same order";
 
 /// The options of [`rehearse`]. Change the fields of the default.
@@ -114,7 +115,8 @@ where
             () = memory.crashed.notified() => {}
         }
     }
-    Err(Usage(format!("no result after {MAX_RUNS} runs: {SAME_STEPS}")).into())
+    let mistake = "the function has over 200 steps, or adds some in each run";
+    Err(Usage(format!("{mistake}: {SAME_STEPS}")).into())
 }
 
 #[derive(Default)]

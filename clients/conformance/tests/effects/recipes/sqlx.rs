@@ -1,40 +1,39 @@
 use super::bank::{Bank, BoxError};
-use claimlock_client::effects::{SqlxTransaction, Step};
-use claimlock_client::{Claim, Response};
-use sqlx::postgres::{PgPool, PgPoolOptions};
-use std::time::Duration;
+use claimlock_client::effects::{Resumable, SqlxTransaction, Steps};
+use sqlx::PgPool;
+use std::sync::Arc;
+
+/// Takes an amount in cents. Returns the order's ID, or `None` if the card is declined.
+pub type Checkout = Resumable<u64, Option<i64>>;
 
 pub struct Shop {
-    db: PgPool,
-    calls: PgPool, // only for call_once
-    bank: Bank,
+    pub db: PgPool,
+    pub calls: PgPool, // a small pool, only for call_once, run and resume
+    pub bank: Bank,
 }
 
-impl Shop {
-    pub async fn new(url: &str, bank: Bank) -> sqlx::Result<Self> {
-        let db = PgPool::connect(url).await?;
-        let calls = PgPoolOptions::new().max_connections(4).connect(url).await?;
-        Ok(Self { db, calls, bank })
+pub fn checkout(shop: Arc<Shop>) -> Checkout {
+    Resumable::new("checkout", move |steps, cents| {
+        place_order(shop.clone(), steps, cents)
+    })
+}
+
+async fn place_order(shop: Arc<Shop>, steps: Steps, cents: u64) -> Result<Option<i64>, BoxError> {
+    let run = async |reference: String| shop.bank.charge(cents, &reference).await;
+    let recover = async |reference: String| shop.bank.find(&reference).await;
+    let charge = steps.call_once(&shop.calls, "charge", run, recover).await?;
+    if !charge.paid {
+        return Ok(None); // a decline is a result; an error means "try again"
     }
 
-    pub async fn checkout(&self, claim: &Claim) -> Result<Response, BoxError> {
-        let run = async |reference: String| self.bank.charge(4200, &reference).await;
-        let recover = async |reference: String| self.bank.find(&reference).await;
-        let charge = claim.call_once(&self.calls, "charge", run, recover).await?;
-        if !charge.paid {
-            return Ok(Response::new(402, "declined"));
-        }
-
-        let mut tx = self.db.begin().await?;
-        let step = Step::new("order").idle_timeout(Duration::from_secs(60));
-        let order: i64 = claim
-            .once(&SqlxTransaction::new(&mut tx), step, async |tx| {
-                let insert = "INSERT INTO orders (charge) VALUES ($1) RETURNING id";
-                let insert = sqlx::query_scalar(insert).bind(&charge.id);
-                Ok::<_, BoxError>(insert.fetch_one(&mut *tx.lock().await?).await?)
-            })
-            .await?;
-        tx.commit().await?;
-        Ok(Response::new(201, order.to_string()))
-    }
+    let mut tx = shop.db.begin().await?;
+    let order = steps
+        .once(&SqlxTransaction::new(&mut tx), "order", async |tx| {
+            let insert = "INSERT INTO orders (charge) VALUES ($1) RETURNING id";
+            let insert = sqlx::query_scalar(insert).bind(&charge.id);
+            Ok::<_, BoxError>(insert.fetch_one(&mut *tx.lock().await?).await?)
+        })
+        .await?;
+    tx.commit().await?;
+    Ok(Some(order))
 }
