@@ -73,7 +73,7 @@ async def test_run_inside_a_transaction(claimlock_client, postgres, db, name, ki
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     async with asynccontextmanager(with_django)(postgres) as (atomic, _, _):
         with claimlock_client.begin(Request(name)).claim as claim:
-            with pytest.raises((UsageError, CallPending), match=r"non_atomic_requests|is not committed"):
+            with pytest.raises((UsageError, CallPending), match=r"non_atomic.*TransactionTestCase|is not committed"):
                 with psycopg.connect(postgres) if kind == "psycopg" else atomic() as tx:
                     checkout = Resumable(name, lambda steps, _: steps.once(tx, "order", lambda _: 1))
                     checkout.run(claim, db if "alias" in kind else tx, None)

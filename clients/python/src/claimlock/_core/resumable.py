@@ -73,7 +73,10 @@ class FunctionStep(Step):
         with self:
             input_text, database = encode_input(value), Database(db, is_async=self._is_async)
             if getattr(db, "in_atomic_block", False):
-                raise UsageError("run cannot be inside atomic(); under ATOMIC_REQUESTS, use non_atomic_requests")
+                raise UsageError(
+                    "run cannot be inside atomic(); under ATOMIC_REQUESTS, use non_atomic_requests, "
+                    "and in tests, TransactionTestCase"
+                )
             fields = self._claim.step_fields(self.name) | settings | {"version": _SCHEMA_VERSION}
             if self._steps.functions.setdefault(self.name, fields) is not fields:
                 raise UsageError(f"this attempt has already run {settings['function']!r}, or is still running it")
