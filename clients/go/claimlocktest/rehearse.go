@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"time"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	"github.com/claimlock/claimlock/clients/go/internal/rehearsal"
@@ -60,6 +61,7 @@ func Rehearse[In, Out any](
 		case db.run.mistake != nil:
 			return done, db.run.mistake
 		case db.run.crashed && !errors.Is(err, rehearsal.ErrIgnored):
+			time.Sleep(time.Millisecond) // So that a name with the time in milliseconds varies.
 			continue
 		case err != nil && db.run.recovering != "":
 			return done, fmt.Errorf("claimlocktest: Recover of step %q did not find the call that Run made: %w", db.run.recovering, err)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	"github.com/claimlock/claimlock/clients/go/claimlocktest"
@@ -57,6 +58,7 @@ func TestRehearse(t *testing.T) {
 		{want: "1 runs [charge a in the handle b in the handle mail] sk", function: checkout,
 			options: claimlocktest.RehearseOptions{NoCrashes: true, Scope: "s", Key: "k"}},
 		{want: "the steps vary", function: func(s *script) error { return s.once(fmt.Sprint(s.runs), ok) }},
+		{want: "the steps vary", function: func(s *script) error { return s.once(fmt.Sprint(time.Now().UnixMilli()), ok) }},
 		{want: "the steps vary", function: func(s *script) error {
 			return cmp.Or(s.once("a", ok), s.once("bc"[s.runs%2:][:1], ok), s.once("cb"[s.runs%2:][:1], ok))
 		}},

@@ -50,6 +50,8 @@ export async function rehearse<Input, Result>(
       const resumerCalls = history.steps.filter(({ isCall }, index) => isCall && index > 0).map(({ name }) => name);
       return { result: decode(stored), steps: history.steps.map(({ name }) => name), resumerCalls };
     }
+    // Lets the clock advance, so that a name with `Date.now()` varies. Fake timers would block a `setTimeout`.
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
   }
 }
 

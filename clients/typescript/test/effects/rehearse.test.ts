@@ -67,6 +67,13 @@ for (const [name, work, message] of mistakes) {
   });
 }
 
+test("rehearse reports a name with the time, however fast the function is", async () => {
+  const work: Work = (s) => write(s, `order ${Date.now()}`);
+  for (let round = 0; round < 50; round++) {
+    await assert.rejects(play(work), { message: /steps vary/ });
+  }
+});
+
 test("rehearse refuses an input that cannot be stored", async () => {
   for (const input of [big, undefined, { id: 1n }, new WeakMap()]) {
     await assert.rejects(rehearse(new Resumable("f", same), input), { kind: "INVALID", message: /input/ });
