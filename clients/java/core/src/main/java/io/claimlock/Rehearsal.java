@@ -143,7 +143,7 @@ public final class Rehearsal<R> {
     }
 
     @Override
-    public <T, E extends Exception> T once(
+    public <T, E extends Exception> T onceWithTimeout(
         Connection tx,
         String name,
         StepCodec<T> codec,

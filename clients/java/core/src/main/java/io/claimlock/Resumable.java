@@ -41,6 +41,11 @@ public final class Resumable<I, R> {
     public int failed() {
       return failed;
     }
+
+    @Override
+    public String toString() {
+      return finished + " finished, " + failed + " failed";
+    }
   }
 
   final String name;
@@ -104,6 +109,7 @@ public final class Resumable<I, R> {
     if (claim == null) {
       throw new IllegalStateException("run requires a claim, but the request is not protected");
     }
+    checkArgument(claim.steps != null, "run cannot use a mocked claim: use Rehearsal instead");
     return new FunctionStep<>(this, claim.steps, database).execute(input);
   }
 

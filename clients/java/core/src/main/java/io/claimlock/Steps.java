@@ -12,6 +12,7 @@ import javax.sql.DataSource;
  * Runs steps: named parts of the work of a {@link Claim} or a {@link Resumable} function, which are
  * recorded in the application's PostgreSQL.
  */
+// A new overload with a released one's arity would make Mockito stubs that use any() ambiguous.
 public sealed interface Steps permits Claim, Run {
   /** The idempotency key. */
   String key();
@@ -26,11 +27,11 @@ public sealed interface Steps permits Claim, Run {
   default <T, E extends Exception> T once(
       Connection transaction, String name, StepCodec<T> codec, StepFunction<Connection, T, E> work)
       throws SQLException, E {
-    return once(transaction, name, codec, work, null);
+    return onceWithTimeout(transaction, name, codec, work, null);
   }
 
-  /** Runs a step in a JDBC transaction, with an idle timeout. See the full form. */
-  default <T, E extends Exception> T once(
+  /** Runs a step in a JDBC transaction, with an idle timeout. See the full form of {@code once}. */
+  default <T, E extends Exception> T onceWithTimeout(
       Connection transaction,
       String name,
       StepCodec<T> codec,
@@ -78,11 +79,11 @@ public sealed interface Steps permits Claim, Run {
       StepFunction<String, T, ?> run,
       StepFunction<String, Optional<T>, ?> recover)
       throws SQLException {
-    return callOnce(pool == null ? null : CallPool.of(pool), name, codec, run, recover);
+    return callOnceOn(pool == null ? null : CallPool.of(pool), name, codec, run, recover);
   }
 
-  /** Records a call through a pool with options, and never reruns it. See the full form. */
-  default <T> T callOnce(
+  /** Records a call through a pool with options, and never reruns it. See {@code callOnce}. */
+  default <T> T callOnceOn(
       CallPool pool,
       String name,
       StepCodec<T> codec,

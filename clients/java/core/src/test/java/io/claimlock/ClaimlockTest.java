@@ -148,6 +148,11 @@ class ClaimlockTest {
       assertThatThrownBy(() -> claim.reference("a")).hasMessageContaining("0.4.0");
       assertThatThrownBy(() -> claim.once((sql, values) -> null, "a", StepCodec.LONG, () -> 1L))
           .hasMessageContaining("0.4.0");
+      // These calls have untyped arguments, like Mockito's any(), and must stay unambiguous.
+      assertThatThrownBy(() -> claim.once(null, "a", null, null, null))
+          .isInstanceOf(RuntimeException.class);
+      assertThatThrownBy(() -> claim.callOnce(null, "a", null, null, null))
+          .isInstanceOf(RuntimeException.class);
     } finally {
       stub.shutdownNow();
     }

@@ -49,7 +49,8 @@ class CallPoolTest {
 
   private static String charge(String key, CallPool pool, Claim.StepFunction<String, String, ?> run)
       throws Exception {
-    return attempt(key, claim -> claim.callOnce(pool, "charge", TEXT, run, r -> Optional.empty()));
+    return attempt(
+        key, claim -> claim.callOnceOn(pool, "charge", TEXT, run, r -> Optional.empty()));
   }
 
   private static DataSource dbcp(Duration limit) {

@@ -49,7 +49,7 @@ class ResumableTest {
     Resumable.Body<String, String> body =
         (steps, input) ->
             rest.run(
-                steps, steps.callOnce(calls, "charge", TEXT, r -> "paid", r -> Optional.empty()));
+                steps, steps.callOnceOn(calls, "charge", TEXT, r -> "paid", r -> Optional.empty()));
     jdbc.update("UPDATE claimlock_resumables SET due_at = now() WHERE name = ?", name);
     return Resumable.of(name, TEXT, TEXT, body);
   }

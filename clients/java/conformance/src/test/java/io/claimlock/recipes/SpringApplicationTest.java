@@ -173,7 +173,7 @@ class SpringApplicationTest {
   }
 
   private static String charge(Claim claim, CallPool pool) throws Exception {
-    return claim.callOnce(pool, "charge", TEXT, r -> "" + charges.add(r), r -> Optional.empty());
+    return claim.callOnceOn(pool, "charge", TEXT, r -> "" + charges.add(r), r -> Optional.empty());
   }
 
   private static Purchase insert() {
@@ -338,7 +338,7 @@ class SpringApplicationTest {
     var tries = new AtomicInteger();
     Resumable.Body<Cart, Long> body =
         (steps, cart) -> {
-          steps.callOnce(calls, "charge", TEXT, r -> "" + charges.add(r), r -> Optional.empty());
+          steps.callOnceOn(calls, "charge", TEXT, r -> "" + charges.add(r), r -> Optional.empty());
           return shop.transaction(
               () -> {
                 if (tries.incrementAndGet() == 1 && !kind.equals("outer transaction")) {
