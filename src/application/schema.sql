@@ -140,8 +140,8 @@ BEGIN
   ELSIF e.result IS NULL AND NOT is_call THEN
     PERFORM claimlock_raise('CL011', 'step "' || e.name || '" was committed without a result while its trigger was disabled');
   END IF;
-  UPDATE claimlock_effects SET used_by = s->>'attempt', resumable = coalesce(s->>'resumable', resumable),
-    at = CASE WHEN result IS NULL THEN at ELSE clock_timestamp() END
+  UPDATE claimlock_effects SET used_by = s->>'attempt', at = CASE WHEN result IS NULL THEN at ELSE clock_timestamp() END,
+    resumable = CASE WHEN unsent THEN coalesce(s->>'resumable', resumable) ELSE coalesce(resumable, s->>'resumable') END
   WHERE claim = e.claim AND id = e.id;
   RETURN e;
 END $$;
@@ -402,6 +402,10 @@ BEGIN
       || 'or was opened in another database');
   ELSIF (s->'is_resumed')::boolean AND cardinality(claimlock_done(s)) = 0 THEN
     PERFORM claimlock_raise('55P03', 'a resumer never starts the first step, "' || (s->>'name') || '"');
+  ELSIF EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND resumable <> f.id AND NOT unsent) THEN
+    -- Otherwise a renamed function and its predecessor could each create an order.
+    PERFORM claimlock_raise('CL011', '"' || f.name || '" cannot continue the steps of another function: '
+      || 'keep resuming a renamed function under its old name, and give the steps of different functions different names');
   END IF;
   PERFORM claimlock_require_path(f, s);
 END $$;
@@ -438,6 +442,11 @@ BEGIN
   ELSIF EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND id = f.id) THEN
     DELETE FROM claimlock_resumables WHERE id = f.id;
     RETURN claimlock_replay(s, claimlock_existing(s, false, true));
+  ELSIF f.steps <> '{}' AND NOT claimlock_has_begun(f) THEN
+    -- Its call was never sent, so a new try gets the whole schedule.
+    UPDATE claimlock_resumables SET tries = 0, due_at = claimlock_after((f.step->'delay_ms')::float8),
+      give_up_at = claimlock_after((f.step->'give_up_ms')::float8)
+    WHERE id = f.id;
   ELSIF f.steps <> '{}' THEN
     -- An attempt may run the function again after a failure, and so use its names again.
     UPDATE claimlock_effects SET used_by = '' WHERE claim = f.claim AND name = ANY (f.steps) AND used_by = s->>'attempt';
@@ -682,7 +691,7 @@ END;
 END IF;
 
 IF adds_resumables THEN
-  -- resumable: the ID of the step's function. The sweep reads this, because its roles may lack access to claimlock_resumables.
+  -- resumable: the ID of the function that owns the step. The sweep reads it, because its roles may lack access to claimlock_resumables.
   -- presumed_unsent: an operator or rerun_after has ruled out a try, which its worker never confirmed.
   ALTER TABLE claimlock_effects ADD COLUMN IF NOT EXISTS resumable text COLLATE "C",
     ADD COLUMN IF NOT EXISTS presumed_unsent boolean NOT NULL DEFAULT false;

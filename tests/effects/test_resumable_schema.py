@@ -214,6 +214,31 @@ def test_two_functions_cannot_share_a_step(start, key):
         start(id=key + "g", function="g", attempt=first.step["attempt"]).once("order")
 
 
+@pytest.mark.parametrize("is_settled", [False, True])
+def test_renamed_function_only_replays(db, start, key, is_settled):
+    old = start()
+    old.once("charge")
+    if is_settled:
+        db.execute("SELECT claimlock_settle(id, '0') FROM claimlock_unfinished")
+    new = start(id=key + "g", function="g")
+    assert new.once("charge") == "replay"
+    with fails("CL011", "steps of another function"):
+        new.once("order")
+    if not is_settled:
+        resumer = take(db)
+        assert [resumer.once("charge"), resumer.once("order")] == ["replay", "run"]
+        new = start(id=key + "g", function="g")
+        assert [new.once("charge"), new.once("order"), new.close()] == ["replay", "replay", "1"]
+
+
+def test_new_first_step_restarts_the_schedule(db, start):
+    start().intend("charge")
+    db.execute("UPDATE claimlock_resumables SET give_up_at = now(), due_at = NULL")
+    db.execute("SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending")
+    start().intend("charge")
+    assert take(db).intend("charge") == "recover"
+
+
 def test_schedule(db, other, start):
     hours = "SELECT round(extract(epoch FROM due_at - now()) / 3600) FROM claimlock_resumables"
     run = start()
