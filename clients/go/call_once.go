@@ -258,7 +258,9 @@ func (s *step) unstorable(ctx context.Context, result any, cause error) error {
 }
 
 func (s *step) pending(ctx context.Context, cause error) error {
-	slog.WarnContext(ctx, "claimlock: "+pendingKind(s.name)+" is pending", "name", s.name, "reference", s.reference, "error", cause)
+	if !s.quiet {
+		slog.WarnContext(ctx, "claimlock: "+pendingKind(s.name)+" is pending", "name", s.name, "reference", s.reference, "error", cause)
+	}
 	if s.tracker != nil {
 		s.tracker.mu.Lock()
 		defer s.tracker.mu.Unlock()

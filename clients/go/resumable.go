@@ -111,10 +111,10 @@ func (r *Resumable[In, Out]) execute(ctx context.Context, s *step, storedInput s
 	if err != nil {
 		return zero, err
 	}
-	defer steps.close() // Also after a panic.
+	defer steps.close(false) // Also after a panic.
 	// The claim is hidden, so that code which would fail only in a resumer fails at once.
 	result, err := r.function(context.WithValue(ctx, claimKey{}, (*Claim)(nil)), steps, input)
-	arguments, unfinished := steps.close()
+	arguments, unfinished := steps.close(err == nil)
 	if err := cmp.Or(err, unfinished); err != nil {
 		return zero, err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"sync"
@@ -25,6 +26,7 @@ type Steps struct {
 	done            []string
 	failed          []stepFailure
 	running, closed bool
+	hasResult       bool
 }
 
 type stepFailure struct {
@@ -80,6 +82,9 @@ func runStepIn[T any](steps *Steps, db any, name string, body func(*step) (T, er
 func (s *Steps) start(name string) (*step, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.hasResult {
+		slog.Error("claimlock: step did not run and will not be resumed: its function had returned", "name", name, "reference", s.function.arguments["id"])
+	}
 	if s.running || s.closed {
 		err := fmt.Errorf("%w: step %q started while another was running, or after its function had returned", ErrUsage, name)
 		s.failed = append(s.failed, stepFailure{name, err})
@@ -92,7 +97,7 @@ func (s *Steps) start(name string) (*step, error) {
 	s.running = true
 	reference, arguments := referenceOf(s.identity, name), s.arguments()
 	arguments["resumable"], arguments["id"], arguments["name"] = arguments["id"], reference, name
-	return &step{claim: s.function.claim, lifetime: s.function.lifetime, name: name, reference: reference, arguments: arguments}, nil
+	return &step{claim: s.function.claim, lifetime: s.function.lifetime, name: name, reference: reference, arguments: arguments, quiet: s.memory != nil}, nil
 }
 
 func (s *Steps) end(name string, err error) {
@@ -110,13 +115,14 @@ func (s *Steps) end(name string, err error) {
 }
 
 // close refuses further steps, and returns the arguments of claimlock_close or the reason not to call it.
-func (s *Steps) close() (sqlArguments, error) {
+func (s *Steps) close(hasReturnedValue bool) (sqlArguments, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.closed = true
 	if s.running {
 		return nil, fmt.Errorf("%w: the function returned while a step was running", ErrUsage)
 	}
+	s.hasResult = s.hasResult || hasReturnedValue && len(s.failed) == 0
 	return s.arguments(), s.ignored()
 }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"strings"
 	"testing"
 	"time"
@@ -44,6 +45,7 @@ func (s *script) call(name string, result any, lookup error) error {
 }
 
 func TestRehearse(t *testing.T) {
+	defer log.SetOutput(log.Writer())
 	ok, large := func() error { return nil }, strings.Repeat("x", 64<<10)
 	checkout := func(s *script) error {
 		return cmp.Or(s.call("charge", 1, nil), s.once("a", ok), s.once("b", ok), s.call("mail", 1, nil))
@@ -90,7 +92,8 @@ func TestRehearse(t *testing.T) {
 			return err
 		}},
 	} {
-		s := &script{}
+		s, logged := &script{}, &strings.Builder{}
+		log.SetOutput(logged)
 		resumable := claimlock.NewResumable("test", func(ctx context.Context, steps *claimlock.Steps, input any) (any, error) {
 			s.ctx, s.steps = ctx, steps
 			s.runs++
@@ -100,6 +103,9 @@ func TestRehearse(t *testing.T) {
 		got := fmt.Sprint(err)
 		if err == nil {
 			got = fmt.Sprintf("%v %d runs %v %s", rehearsal, s.runs, s.effects, s.steps.Scope+s.steps.Key)
+			if s.once("late", ok) == nil || !strings.Contains(logged.String(), "ERROR claimlock: step did not run") || strings.Contains(logged.String(), "call is pending") {
+				t.Errorf("got the log %q, want the late step and no pending call", logged)
+			}
 		}
 		if !strings.Contains(got, test.want) {
 			t.Errorf("got %q, want %q", got, test.want)

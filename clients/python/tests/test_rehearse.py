@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from contextlib import suppress
 from decimal import Decimal
 from unittest.mock import Mock
@@ -43,6 +44,7 @@ def grow(steps):
 
 MISTAKES = {
     "varying name": (lambda steps: write(steps, f"order {next(counter)}"), None, "same step names"),
+    "time in name": (lambda steps: write(steps, f"order {time.time_ns() // 10**6}"), None, "same step names"),
     "optional step": (lambda steps: next(counter) % 2 and write(steps), None, "same step names"),
     "endless steps": (grow, None, "has not finished"),
     "repeated name": (lambda steps: [write(steps), write(steps)], None, "used twice"),
@@ -68,11 +70,11 @@ def test_mistake(function, input, message, monkeypatch):
 
 
 @pytest.mark.parametrize(("interrupt", "runs"), [(True, 7), (False, 1)])
-def test_async_checkout(interrupt, runs):
+def test_async_checkout(interrupt, runs, caplog):
     send, find, outside = Mock(return_value=1), Mock(return_value=1), Mock()
 
     async def function(steps, input):
-        outside()
+        outside(steps)
         await call(steps, "charge", send, find)
         total = await write(steps, result=Decimal(input))
         await call(steps, "receipt", send, find)
@@ -82,6 +84,11 @@ def test_async_checkout(interrupt, runs):
     assert (seen.result, seen.steps) == (("s", "k", Decimal("1.5")), ["charge", "order", "receipt"])
     assert (seen.resumer_calls, send.call_count, outside.call_count) == (["receipt"], 2, runs)
     assert find.call_args_list == (send.call_args_list if interrupt else [])
+    for ended in outside.call_args_list[0], outside.call_args:  # With interruptions, the first run has raised.
+        with pytest.raises(UsageError, match="had ended"):
+            asyncio.run(write(*ended.args, "late"))
+    lost = ("claimlock", 40, "step 'late' did not run and will not be resumed: function rehearsal had returned")
+    assert caplog.record_tuples == [lost] * (1 if interrupt else 2)
 
 
 class TestDjango(django.test.TestCase):

@@ -146,7 +146,7 @@ export class Resumable<Input, Result> {
     // The claim hears only of the function's outcome, so each step has a runner of its own.
     const next = (done: ReadonlySet<string>) =>
       new StepRunner({ ...context, step: { ...step, resumable: step.id, done: [...done] }, onPending() {} });
-    const run = await runSteps({ key: step.key, scope: step.scope, next }, (steps) =>
+    const run = await runSteps({ id: step.id, key: step.key, scope: step.scope, next }, (steps) =>
       this.work(steps, JSON.parse(input)),
     );
     const { result, types } = await encode(run.result);

@@ -5,16 +5,19 @@ import type { ResumableSteps, Steps } from "./types.js";
 export interface StepStore extends Pick<ResumableSteps, "key" | "scope"> {
   /** Provides the next step. `done` has the names of those that have returned. */
   next(done: ReadonlySet<string>): Pick<Steps, "once" | "callOnce">;
+  readonly id?: unknown;
   /** Called if the function goes on after a step's error. */
   onSwallowed?(name: string, error: unknown): void;
 }
 
 /** Runs a resumable function, under the rules that the database cannot enforce. */
 export async function runSteps<T>(store: StepStore, work: (steps: ResumableSteps) => PromiseLike<T> | T) {
+  const { id = "rehearsal" } = store;
   const done = new Set<string>();
   const failed = new Map<string, unknown>();
   let running: string | undefined;
   let hasEnded = false;
+  let hasResult = false;
 
   function throwIfFailed(): void {
     for (const [name, error] of failed) {
@@ -24,6 +27,9 @@ export async function runSteps<T>(store: StepStore, work: (steps: ResumableSteps
   }
 
   async function step<R>(name: string, body: () => Promise<R>): Promise<R> {
+    if (hasResult) {
+      console.error(`claimlock: step "${name}" did not run and will not be resumed: function ${id} had returned`);
+    }
     if (hasEnded || running !== undefined) {
       const moment = hasEnded ? "after its function had ended" : `while ${JSON.stringify(running)} was running`;
       const error = invalid("steps", `step ${JSON.stringify(name)} was used ${moment}: await each step in turn`);
@@ -64,6 +70,7 @@ export async function runSteps<T>(store: StepStore, work: (steps: ResumableSteps
       throw invalid("steps", `the function returned while step ${JSON.stringify(running)} was running: await it`);
     }
     throwIfFailed();
+    hasResult = true;
     return { result, done };
   } finally {
     hasEnded = true;

@@ -75,7 +75,9 @@ test("a run adds two statements, and its steps end with it", async (t) => {
     late = () => steps.callOnce(database, "charge", pays);
   });
   await checkout.run(await claimed(w.client), database, null);
+  const log = t.mock.method(console, "error", () => {});
   await assert.rejects(late(), /after its function had ended/);
+  assert.match(String(log.mock.calls[0]?.arguments), /"charge" did not run and will not be resumed: function \w{32}/);
   assert.equal(mock.callCount(), 2);
 });
 

@@ -25,7 +25,7 @@ class StoredRun(Run):
 
     def __init__(self, fields: dict[str, Any], claim: ClaimCore | None, *, is_async: bool) -> None:
         """``fields`` describes the function to the SQL. A resumer has no ``claim``."""
-        super().__init__(fields["key"], fields["scope"], is_async=is_async)
+        super().__init__(fields["id"], fields["key"], fields["scope"], is_async=is_async)
         self._fields, self._claim = fields, claim
         self.steps = StepLog()
         self.failed_steps: list[Use] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -15,6 +16,8 @@ from .step_log import RETRY_AFTER
 from .steps import encode
 
 Function = Callable[["Run", Any], Any]
+
+_log = logging.getLogger("claimlock")
 
 
 def encode_input(value: object) -> str:
@@ -31,23 +34,26 @@ def encode_input(value: object) -> str:
 class Run(ABC):
     """One execution of a function. Thread-safe."""
 
-    def __init__(self, key: str, scope: str, *, is_async: bool) -> None:
-        self.key, self.scope, self.is_async = key, scope, is_async
+    def __init__(self, id: str, key: str, scope: str, *, is_async: bool) -> None:
+        self._id, self.key, self.scope, self.is_async = id, key, scope, is_async
         self.done: list[str] = []
         """The names of the steps that have returned."""
         self._failed: dict[str, Exception] = {}
-        self._is_in_step = self._has_ended = False
+        self._is_in_step = self._has_ended = self._has_result = False
         self._lock = threading.Lock()
 
     async def execute(self, function: Function, input_text: str) -> tuple[str, str, Any]:
         """Calls the function, and encodes its result."""
+        has_returned = False
         try:
             value = function(self, json.loads(input_text))
             if self.is_async:
                 value = await deferred.resolve(value)
+            has_returned = True
         finally:
             with self._lock:
                 self._has_ended, is_in_step = True, self._is_in_step
+                self._has_result = has_returned and not is_in_step and not self._failed
         if is_in_step:
             raise UsageError("the function returned while a step was running: wait for each step")
         if self._failed:
@@ -78,6 +84,8 @@ class Run(ABC):
     @contextmanager
     def _step(self, name: str) -> Iterator[None]:
         with self._lock:
+            if self._has_result:
+                _log.error("step %r did not run and will not be resumed: function %s had returned", name, self._id)
             if self._has_ended:
                 raise UsageError(f"step {name!r} was used after its function had ended")
             # This refusal is not the step's own failure, which would allow it to be used next.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, overload
@@ -73,6 +74,7 @@ async def _rehearse(resumable: Resumable[Any, Any], input: object, record: _Reco
                 raise run.mistake from run.mistake.__cause__
             if not run.has_crashed:
                 raise
+            time.sleep(0.001)  # noqa: ASYNC251 - needs no event loop; makes a name with the time vary.
         else:
             calls = [name for kind, name in record.path[1:] if kind == "call_once"]
             return Rehearsal(result=result, steps=run.done, resumer_calls=calls)
@@ -108,7 +110,7 @@ class _Record:
 
 class _MemoryRun(Run):
     def __init__(self, record: _Record, key: str, scope: str, *, is_async: bool) -> None:
-        super().__init__(key, scope, is_async=is_async)
+        super().__init__("rehearsal", key, scope, is_async=is_async)
         self._record = record
         self._inherited = set(record.results)
         self._used: set[str] = set()

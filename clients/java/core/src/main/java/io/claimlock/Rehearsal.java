@@ -85,12 +85,14 @@ public final class Rehearsal<R> {
   public static <I, R> Rehearsal<R> rehearse(Resumable<I, R> resumable, I input, Options options)
       throws Exception {
     var function = new JsonObject();
+    function.addProperty("id", "rehearsal");
     function.addProperty("key", options.key);
     function.addProperty("scope", options.scope);
     var rehearsal = new Rehearsal<R>(options);
     boolean isFinished = false;
     while (!isFinished) {
       isFinished = rehearsal.new MemoryRun(function).play(resumable, input);
+      Thread.sleep(1); // So that a name with the time in milliseconds varies.
     }
     return rehearsal;
   }

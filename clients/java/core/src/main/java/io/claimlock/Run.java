@@ -5,6 +5,7 @@ import static io.claimlock.Sql.text;
 import com.google.gson.JsonArray;
 import com.google.gson.JsonObject;
 import io.claimlock.StepCodec.Stored;
+import java.lang.System.Logger.Level;
 import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
 import java.util.Map;
@@ -24,6 +25,7 @@ non-sealed class Run implements Steps, StepContext {
   private final StepContext claim;
 
   private boolean isStepRunning;
+  private boolean hasResult;
   private volatile boolean hasEnded;
 
   Run(JsonObject function, StepContext claim) {
@@ -101,6 +103,10 @@ non-sealed class Run implements Steps, StepContext {
   }
 
   private synchronized void enter(String name) {
+    if (hasResult) {
+      String message = "step \"%s\" did not run and will not be resumed: function %s had returned";
+      Session.LOG.log(Level.ERROR, message.formatted(name, text(function, "id")));
+    }
     if (isStepRunning || hasEnded) {
       var error =
           new IllegalStateException(
@@ -138,6 +144,7 @@ non-sealed class Run implements Steps, StepContext {
       Throwable error = firstFailure();
       throw error instanceof Exception e ? e : Step.unchecked(swallowed, error);
     }
+    hasResult = true;
   }
 
   private Throwable firstFailure() {

@@ -13,6 +13,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.logging.Logger;
 import javax.sql.DataSource;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
@@ -21,6 +22,7 @@ class RehearsalTest {
   private final List<String> effects = new ArrayList<>();
   private final Resumable<String, String> checkout = Resumable.of("f", TEXT, TEXT, this::pay);
   private int runs;
+  private Steps latest;
 
   private static String call(Steps steps, String name, List<String> sent) throws Exception {
     Optional<String> found = Optional.of(name).filter(sent::contains);
@@ -33,10 +35,12 @@ class RehearsalTest {
 
   private String pay(Steps steps, String mistake) throws Exception {
     runs++;
+    latest = steps;
     call(steps, "charge", effects);
     write(steps, "order");
     switch (mistake) {
       case "name" -> write(steps, "item-" + runs);
+      case "time" -> write(steps, "item-" + System.currentTimeMillis());
       case "twice" -> write(steps, "order");
       case "lookup" -> call(steps, "refund", new ArrayList<>());
       case "size" -> steps.once(null, "a", TEXT, () -> "a".repeat(65535));
@@ -67,11 +71,17 @@ class RehearsalTest {
     assertThat(rehearsal.resumableCalls()).containsExactly("mail");
     // It crashes before and after both calls, before the transaction, and after returning.
     assertThat(runs).isEqualTo(expectedRuns);
+    Logger log = Logger.getLogger("io.claimlock");
+    log.setFilter(entry -> effects.add(entry.getLevel() + " " + entry.getMessage()));
+    assertThatThrownBy(() -> write(latest, "late")).hasMessageContaining("has ended");
+    log.setFilter(null);
+    assertThat(effects).last().asString().matches("SEVERE step .late. did not run.* rehearsal .*");
   }
 
   @ParameterizedTest
   @CsvSource({
     "name, steps vary",
+    "time, steps vary",
     "twice, used twice",
     "lookup, did not find",
     "size, 64 KiB",
