@@ -15,4 +15,4 @@ cd "$copy/clients/python"
 .venv/bin/pip install --quiet --no-compile '.[celery,drf,fastapi,flask]' \
     asyncpg flask-cors httpx 'psycopg[binary,pool]' psycopg2-binary pytest redis 'sqlalchemy[asyncio]'
 .venv/bin/pip freeze | grep -iE '^(celery|django|fastapi|flask|psycopg|sqlalchemy|starlette)'
-.venv/bin/pytest --quiet -m 'not stress' tests/test_{asgi,celery,django*,fastapi,flask,step_*,timeouts,values,web_docs,wsgi}.py "$@"
+.venv/bin/pytest --quiet -m 'not stress' tests/test_{asgi,celery,django*,fastapi,flask,resumable,step_*,timeouts,values,web_docs,wsgi}.py "$@"
