@@ -16,6 +16,8 @@ mod fence;
 #[cfg(feature = "effects")]
 pub(crate) mod late;
 #[cfg(feature = "effects")]
+mod memory;
+#[cfg(feature = "effects")]
 mod owner;
 #[cfg(feature = "effects")]
 mod pool;

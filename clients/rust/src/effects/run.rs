@@ -1,8 +1,8 @@
 //! The steps of one run of a resumable function, and the rules that the database cannot check.
 
 use super::call::Call;
+use super::memory::{Memory, Place};
 use super::owner::Owner;
-use super::rehearsal::Memory;
 use super::step::UNFINISHED;
 use super::{BoxError, EffectError, Executor, Recovery, Step, Transaction};
 use crate::WorkError;
@@ -41,17 +41,24 @@ struct History {
 }
 
 /// A step that has started.
-pub(super) struct Turn<'a> {
-    pub(super) name: String,
+struct Turn<'a> {
+    name: String,
     /// The steps that have returned before it.
     done: Vec<String>,
-    /// Its place among them, which a name keeps if it is used again.
-    pub(super) position: usize,
-    /// Whether it follows a failure.
-    pub(super) is_retry: bool,
+    is_retry: bool,
     /// Its index in [`History::failed`].
     failure: usize,
     _held: tokio::sync::MutexGuard<'a, ()>,
+}
+
+impl Turn<'_> {
+    fn place(&self) -> Place<'_> {
+        Place {
+            name: &self.name,
+            position: self.done.iter().take_while(|it| **it != self.name).count(),
+            is_retry: self.is_retry,
+        }
+    }
 }
 
 impl Steps {
@@ -69,7 +76,7 @@ impl Steps {
     pub fn key(&self) -> &str {
         match &self.0.store {
             Store::Database(owner) => owner.arguments["key"].as_str().unwrap_or_default(),
-            Store::Memory(memory) => &memory.options.key,
+            Store::Memory(memory) => &memory.key,
         }
     }
 
@@ -78,7 +85,7 @@ impl Steps {
     pub fn scope(&self) -> &str {
         match &self.0.store {
             Store::Database(owner) => owner.arguments["scope"].as_str().unwrap_or_default(),
-            Store::Memory(memory) => &memory.options.scope,
+            Store::Memory(memory) => &memory.scope,
         }
     }
 
@@ -106,7 +113,7 @@ impl Steps {
                 let owner = owner.with([("done", json!(turn.done))]);
                 owner.once(transaction, step, work).await
             }
-            Store::Memory(memory) => memory.once(&turn, || work(transaction)).await,
+            Store::Memory(memory) => memory.once(&turn.place(), || work(transaction)).await,
         };
         let error = match &result {
             Ok(Ok(_)) => None,
@@ -146,7 +153,7 @@ impl Steps {
                 let result = call.perform(run, recover).await;
                 call.end(result).await
             }
-            Store::Memory(memory) => memory.call_once(&turn, run, recover).await,
+            Store::Memory(memory) => memory.call_once(&turn.place(), run, recover).await,
         };
         self.0.leave(turn, result.as_ref().err().cloned());
         result
@@ -184,7 +191,6 @@ impl Run {
         Ok(Turn {
             name: name.to_owned(),
             done: done.clone(),
-            position: done.iter().take_while(|other| *other != name).count(),
             is_retry,
             failure: failed.len() - 1,
             _held: held,
