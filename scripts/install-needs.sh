@@ -335,7 +335,9 @@ need_cargo-semver-checks() { need_build; }
 setup_cargo-semver-checks() {
     [[ $(cargo semver-checks --version 2>/dev/null) == *" $CARGO_SEMVER_CHECKS_VERSION" ]] && return
     say "building cargo-semver-checks $CARGO_SEMVER_CHECKS_VERSION, which takes a few minutes"
-    CARGO_PROFILE_DEV_DEBUG=0 cargo install cargo-semver-checks --debug --locked --version "$CARGO_SEMVER_CHECKS_VERSION"
+    # Its own debug profile optimises 400 dependencies, which takes far longer than the check.
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install cargo-semver-checks --debug --locked --version "$CARGO_SEMVER_CHECKS_VERSION" \
+        --config 'profile.dev.package."*".opt-level=0'
 }
 
 need_shellcheck() { have shellcheck || packages+=(shellcheck); }
