@@ -37,6 +37,13 @@ impl AnyClaim for Claim {
     }
 }
 
+/// `Client::idempotent` passes a `&Claim`, so `&claim` must work there too.
+impl<C: AnyClaim> AnyClaim for &C {
+    fn claimlock_use(&self) -> &Claim {
+        (**self).claimlock_use()
+    }
+}
+
 type Function<I, T, E> = dyn Fn(Steps, I) -> BoxFuture<'static, Result<T, E>> + Send + Sync;
 
 /// A function whose input `I` is stored with its steps, so that a *resumer* can finish it if the
