@@ -151,10 +151,13 @@ class AbandonedCheckouts(RandomFaults):
         resumer = self.shop.start_resumer("go")
 
         def resume():
-            self.shop.resume(resumer, *self.results)
-            return self.shop.unfinished(*self.results) - self.unsent()
+            self.shop.make_due(*self.shop.unfinished(*self.results) - self.unsent())
+            return resumer.resume(), self.shop.unfinished(*self.results) - self.unsent()
 
-        until(resume, lambda unfinished: not unfinished)
+        # One call resumes at most 100, so the time limit applies to progress and not to the whole backlog.
+        while left := self.shop.unfinished(*self.results) - self.unsent():
+            self.others.setdefault("backlog at the end", len(left))
+            until(resume, lambda state, left=left: state[1] < left)
 
     def unsent(self):
         pending = self.shop.db.execute(
