@@ -142,7 +142,7 @@ class AbandonedCheckouts(RandomFaults):
             resumer = self.shop.start_resumer(random.choice(list(SERVICES)), **self.variables)
             threading.Timer(random.uniform(1, 6), resumer.process.kill).start()
             while resumer.process.poll() is None:
-                self.others["resumed"] += (resumer.resume() or {}).get("finished", 0)
+                resumer.resume()
                 time.sleep(0.2)
             self.others["resumers killed"] += 1
 
