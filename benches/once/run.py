@@ -54,10 +54,18 @@ def place_order(steps: Claim | Steps, _input: None = None) -> dict[str, int]:
         return steps.once(db, "order", insert_order)
 
 
-def checkout_time(handler: Callable[[Claim], object]) -> float:
+def milliseconds(work: Callable[..., object], *arguments: object) -> float:
     start = time.perf_counter()
-    client.idempotent(Request(uuid4().hex), handler)
+    work(*arguments)
     return (time.perf_counter() - start) * 1000
+
+
+def request_time(handler: Callable[[Claim], object]) -> float:
+    return milliseconds(client.idempotent, Request(uuid4().hex), handler)
+
+
+def handler_time(handler: Callable[[Claim], object]) -> float:
+    return client.idempotent(Request(uuid4().hex), partial(milliseconds, handler)).value
 
 
 def report(name: str, baseline: str, pairs: list[list[float]]) -> None:
@@ -77,4 +85,5 @@ with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, t
         ]
         report("once", "hand-written", pairs)
         handlers: list[Callable[[Claim], object]] = [lambda claim: checkout.run(claim, db, None), place_order]
-        report("resumable", "bare steps", [list(map(checkout_time, handlers)) for _ in range(TRANSACTIONS)])
+        for name, measure in {"request": request_time, "handler only": handler_time}.items():
+            report(f"{name}: resumable", "bare steps", [list(map(measure, handlers)) for _ in range(TRANSACTIONS // 3)])
