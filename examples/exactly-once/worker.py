@@ -1,5 +1,6 @@
 """Charges and records each queued order: python worker.py DATABASE_URL plain|steps|resumable retry|no-retry"""
 
+import logging
 import sys
 import time
 from contextlib import suppress
@@ -59,6 +60,8 @@ def resumable(claim: Claim) -> str:
     return checkout.run(claim, calls, None)
 
 
+# The demo expects pending calls, and counts them itself.
+logging.getLogger("claimlock").setLevel(logging.ERROR)
 url, mode, retry = sys.argv[1:]
 handler = {"plain": without_steps, "steps": with_steps, "resumable": resumable}[mode]
 bank = Bank(url)
