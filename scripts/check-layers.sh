@@ -21,7 +21,7 @@ BEGIN {
     # coordinator → store, ledger → metrics, trace → domain; nothing points back. Settings end at app, which
     # hands plain values down.
     may["main"]        = "cli app rpc access coordinator store ledger metrics trace domain config telemetry"
-    may["cli"]         = "app gateway rpc access coordinator store ledger tls metrics trace domain config telemetry json_bytes"
+    may["cli"]         = "app application gateway rpc access coordinator store ledger tls metrics trace domain config telemetry json_bytes"
     may["app"]         = "rpc access coordinator store ledger metrics trace domain config telemetry"
     may["gateway"]     = "tls config metrics"
     may["rpc"]         = "access coordinator store ledger tls metrics trace domain json_bytes"
@@ -32,6 +32,7 @@ BEGIN {
     may["metrics"]     = "domain"
     may["trace"]       = "tls domain"
     may["admission"]   = "domain"
+    may["application"] = ""
     may["tls"]         = ""
     may["endpoint"]    = ""
     may["json_bytes"]  = ""
@@ -122,8 +123,8 @@ function split_line(line,    i, c, rest, text, code, n) {
             match(rest, /^'(\\.[^']*|[^'\\]|[\200-\377]+)'/); code = code " "; i += RLENGTH
         } else { code = code c; i++ }
     }
-    if (layer != "ledger" && text ~ sql)
-        report(FNR, "SQL outside src/ledger/")
+    if (layer != "ledger" && layer != "application" && text ~ sql)
+        report(FNR, "SQL outside src/ledger|application/")
     tokenize(code)
 }
 
@@ -339,15 +340,15 @@ self_test() {
 
     # SQL outside the ledger.
     plant src/store/a.rs <<<'const Q: &str = "SELECT key FROM claims WHERE tenant = $1";'
-    catches src/store/a.rs:1 "SQL outside src/ledger/"
+    catches src/store/a.rs:1 "SQL outside src/ledger|application/"
     plant src/coordinator/a.rs < <(printf 'const Q: &str = r#"\n    INSERT INTO claims VALUES (1)\n"#;\n')
-    catches src/coordinator/a.rs:2 "SQL outside src/ledger/"
+    catches src/coordinator/a.rs:2 "SQL outside src/ledger|application/"
     plant src/coordinator/a.rs < <(printf 'const Q: &str = "\n    SELECT key\n      FROM claims";\n')
-    catches src/coordinator/a.rs:2 "SQL outside src/ledger/"
+    catches src/coordinator/a.rs:2 "SQL outside src/ledger|application/"
     plant src/cli/a.rs <<<'const Q: &str = "UPDATE claims SET state = 1";'
-    catches src/cli/a.rs:1 "SQL outside src/ledger/"
+    catches src/cli/a.rs:1 "SQL outside src/ledger|application/"
     plant src/app.rs <<<'const Q: &str = include_str!("../migrations/0001_claims.sql");'
-    catches src/app.rs:1 "SQL outside src/ledger/"
+    catches src/app.rs:1 "SQL outside src/ledger|application/"
 
     # Arrows that point back, or across.
     plant src/cli/a.rs <<<'fn main() { claimlock::main::run() }'

@@ -24,6 +24,6 @@ Examples:
 pub(super) struct Schema;
 
 pub(super) fn run() -> Result<ExitCode, Error> {
-    output::write(include_bytes!("../application/schema.sql"))?;
+    output::write(crate::application::SCHEMA)?;
     Ok(ExitCode::SUCCESS)
 }
