@@ -5,7 +5,6 @@ import io.claimlock.Claim.StepFunction;
 import io.claimlock.PoolWait.Patience;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.util.Objects;
 import java.util.concurrent.ScheduledExecutorService;
 
 /**
@@ -13,17 +12,19 @@ import java.util.concurrent.ScheduledExecutorService;
  * or another executor.
  */
 final class CallDatabase<X extends Exception> {
-  /** A routing data source has chosen another database than it did for the intent. */
+  /** A routing data source has chosen another database or schema than it did for the intent. */
   static final class ReroutedException extends IllegalStateException {
     ReroutedException() {
-      super("the DataSource leads to another database outside the request");
+      super("the DataSource leads to another database or schema outside the request");
     }
   }
+
+  private record Route(String url, String schema) {}
 
   private final ScheduledExecutorService timer;
   final SqlExecutor<X> executor;
   private final Thread caller = Thread.currentThread();
-  private volatile String url;
+  private volatile Route route;
 
   CallDatabase(ScheduledExecutorService timer, SqlExecutor<X> executor) {
     this.timer = timer;
@@ -55,7 +56,9 @@ final class CallDatabase<X extends Exception> {
     try {
       Connection connection = wait.borrow(timer);
       try {
-        checkRoute(connection.getMetaData().getURL());
+        if (PoolProbe.mayRoute(pool.dataSource)) {
+          checkRoute(connection);
+        }
         return statements.apply(new Sql<>((SqlExecutor<X>) SqlExecutor.of(connection), true));
       } finally {
         wait.release(connection);
@@ -80,10 +83,15 @@ final class CallDatabase<X extends Exception> {
     }
   }
 
-  private void checkRoute(String current) {
-    if (Thread.currentThread().equals(caller)) {
-      url = current;
-    } else if (!Objects.equals(url, current)) {
+  private void checkRoute(Connection connection) throws SQLException {
+    // Reading the schema takes a round trip, so the caller does it only once.
+    if (route != null && Thread.currentThread().equals(caller)) {
+      return;
+    }
+    var current = new Route(connection.getMetaData().getURL(), connection.getSchema());
+    if (route == null) {
+      route = current;
+    } else if (!route.equals(current)) {
       throw new ReroutedException();
     }
   }

@@ -16,7 +16,8 @@ class PoolProbe {
   private static final List<String> LIMIT_GETTERS =
       List.of("getMaxWait", "getMaxWaitMillis", "getCheckoutTimeout");
 
-  private static final boolean HAS_HIKARI = isPresent("com.zaxxer.hikari.HikariDataSource");
+  private static final String HIKARI = "com.zaxxer.hikari.HikariDataSource";
+  private static final boolean HAS_HIKARI = isPresent(HIKARI);
 
   final DataSource pool;
 
@@ -26,6 +27,11 @@ class PoolProbe {
 
   static PoolProbe of(DataSource source) {
     return HAS_HIKARI ? Hikari.find(source) : new PoolProbe(source);
+  }
+
+  /** Whether its database or schema may depend on the thread, as with a schema for each tenant. */
+  static boolean mayRoute(DataSource source) {
+    return !source.getClass().getName().equals(HIKARI);
   }
 
   boolean hasTimeLimit() {

@@ -171,8 +171,10 @@ class LateWriteTest {
 
   /** The pool is exhausted. A routing data source would send the late write to another tenant. */
   @ParameterizedTest
-  @ValueSource(booleans = {false, true})
-  void interruptAfterTheCall(boolean isRouted) throws Exception {
+  @ValueSource(strings = {"same", "other URL", "other schema"})
+  void interruptAfterTheCall(String route) throws Exception {
+    boolean isRouted = !route.equals("same");
+    jdbc.execute("CREATE SCHEMA IF NOT EXISTS other");
     Thread request = Thread.currentThread();
     var taken = new ArrayList<Connection>();
     try (var pool = hikari(1, Duration.ZERO)) {
@@ -180,10 +182,18 @@ class LateWriteTest {
           new DelegatingDataSource(pool) {
             @Override
             public Connection getConnection() throws SQLException {
-              boolean isOther = isRouted && !Thread.currentThread().equals(request);
-              return isOther
-                  ? DriverManager.getConnection(Servers.URL + "&ApplicationName=other")
-                  : pool.getConnection();
+              if (!isRouted || Thread.currentThread().equals(request)) {
+                return pool.getConnection();
+              }
+              // Both routes still reach the call's row, so it shows whether the write was sent.
+              if (route.equals("other URL")) {
+                return DriverManager.getConnection(Servers.URL + "&ApplicationName=other");
+              }
+              Connection connection = pool.getConnection();
+              try (var statement = connection.createStatement()) {
+                statement.execute("SET search_path = other, public");
+              }
+              return connection;
             }
           };
       Claim.StepFunction<String, String, SQLException> run =
