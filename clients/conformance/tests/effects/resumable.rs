@@ -212,7 +212,8 @@ async fn run_uses_every_kind_of_claim() {
     let (checkout, pool) = (Arc::new(checkout(&f.url)), deadpool(&f.url));
     let request = Request::new("idempotent");
     let outcome = f.client.idempotent(&request, async |claim| {
-        let order = checkout.run(claim, &pool, 1.0).await;
+        // The guide passes `&claim`, which must also compile where the claim is already borrowed.
+        let order = checkout.run(&claim, &pool, 1.0).await;
         Ok::<_, WorkError<()>>(Response::new(201, order.unwrap().to_string()))
     });
     require_send(outcome).await.unwrap();
