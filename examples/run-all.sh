@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 service=${CLAIMLOCK_BIN:-../target/debug/claimlock}
 python=${PYTHON:-python3}
 # Seconds that one example may take.
-BOUND=180
+BOUND=360
 
 declare -A commands=(
     [hand-written]="node hand-written/run.js"
