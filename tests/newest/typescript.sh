@@ -5,7 +5,7 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 copy=$root/target/newest/typescript
 rm -rf "$copy"
 mkdir -p "$copy/clients/typescript"
-ln -s "$root"/{docs,src,tests} "$copy"
+ln -s "$root"/{docs,scripts,src,tests} "$copy"
 cd "$copy/clients/typescript"
 cp -R "$root"/clients/typescript/{conformance,docs,src,test,package.json,tsconfig.json} .
 
