@@ -44,7 +44,7 @@ def test_it_works_with_the_otlp_exporter(project: Path, repository: Path) -> Non
 
 def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository: Path) -> None:
     minimum = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in client_in(WHEEL).requires or []]
-    tools = "flask-cors gunicorn httpx opentelemetry-sdk pytest pytest-xdist redis uvicorn"
+    tools = "flask-cors gunicorn httpx opentelemetry-sdk pytest pytest-xdist redis tenacity uvicorn"
     run(project, f"{INSTALL} {tools}", WHEEL, *minimum)
     # These tests themselves use newer framework features.
     excluded = [
