@@ -5,6 +5,7 @@ import io.claimlock.Claim.StepFunction;
 import io.claimlock.PoolWait.Patience;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.SQLFeatureNotSupportedException;
 import java.util.concurrent.ScheduledExecutorService;
 
 /**
@@ -88,11 +89,22 @@ final class CallDatabase<X extends Exception> {
     if (route != null && Thread.currentThread().equals(caller)) {
       return;
     }
-    var current = new Route(connection.getMetaData().getURL(), connection.getSchema());
+    var current = new Route(connection.getMetaData().getURL(), schemaOf(connection));
     if (route == null) {
       route = current;
     } else if (!route.equals(current)) {
       throw new ReroutedException();
+    }
+  }
+
+  /** Null for a wrapper that predates JDBC 4.1, whose routes are then compared by URL only. */
+  private static String schemaOf(Connection connection) throws SQLException {
+    try {
+      return connection.getSchema();
+    } catch (AbstractMethodError
+        | SQLFeatureNotSupportedException
+        | UnsupportedOperationException e) {
+      return null;
     }
   }
 }

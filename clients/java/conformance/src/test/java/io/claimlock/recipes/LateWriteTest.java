@@ -20,10 +20,13 @@ import io.claimlock.Claimlock;
 import io.claimlock.NoEffectException;
 import io.claimlock.SqlExecutor;
 import io.claimlock.StepCodec;
+import java.lang.reflect.InvocationHandler;
+import java.lang.reflect.Proxy;
 import java.nio.file.Files;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
+import java.sql.SQLFeatureNotSupportedException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -209,6 +212,33 @@ class LateWriteTest {
       worker.close();
     }
     assertThat(isPending()).isEqualTo(isRouted);
+  }
+
+  @ParameterizedTest
+  @ValueSource(
+      classes = {
+        AbstractMethodError.class,
+        SQLFeatureNotSupportedException.class,
+        UnsupportedOperationException.class
+      })
+  void wrapperWithoutGetSchema(Class<? extends Throwable> failure) throws Exception {
+    var source =
+        new DelegatingDataSource(database) {
+          @Override
+          public Connection getConnection() throws SQLException {
+            Connection connection = super.getConnection();
+            InvocationHandler handler =
+                (proxy, method, arguments) -> {
+                  if (method.getName().equals("getSchema")) {
+                    throw failure.getConstructor().newInstance();
+                  }
+                  return method.invoke(connection, arguments);
+                };
+            Class<?>[] types = {Connection.class};
+            return (Connection) Proxy.newProxyInstance(getClass().getClassLoader(), types, handler);
+          }
+        };
+    assertThat(charge(claim, CallPool.of(source), r -> "paid")).isEqualTo("paid");
   }
 
   @ParameterizedTest
