@@ -22,7 +22,7 @@ BEGIN {
     # hands plain values down.
     may["main"]        = "cli app rpc access coordinator store ledger metrics trace domain config telemetry"
     may["cli"]         = "app application gateway rpc access coordinator store ledger tls metrics trace domain config telemetry json_bytes"
-    may["app"]         = "rpc access coordinator store ledger metrics trace domain config telemetry"
+    may["app"]         = "application rpc access coordinator store ledger metrics trace domain config telemetry"
     may["gateway"]     = "tls config metrics"
     may["rpc"]         = "access coordinator store ledger tls metrics trace domain json_bytes"
     may["access"]      = "tls metrics trace domain"
@@ -32,7 +32,7 @@ BEGIN {
     may["metrics"]     = "domain"
     may["trace"]       = "tls domain"
     may["admission"]   = "domain"
-    may["application"] = ""
+    may["application"] = "ledger metrics"
     may["tls"]         = ""
     may["endpoint"]    = ""
     may["json_bytes"]  = ""
@@ -60,7 +60,8 @@ BEGIN {
     # Asks for the keys of issuers, hands spans to collectors, and connects the gateway and `verify` to an application.
     home["hyper_rustls"] = "trace|access|gateway|tls|cli"
     home["jsonwebtoken"] = "access"
-    home["postgres"] = home["postgres_types"] = home["tokio_postgres"] = home["sqlx"] = "ledger"
+    home["postgres"] = home["postgres_types"] = home["sqlx"] = "ledger"
+    home["tokio_postgres"] = "ledger|application"
     home["tokio_rustls"] = "rpc|store"
     home["tokio_postgres_rustls"] = "ledger"
     home["rustls_native_certs"] = "ledger"
@@ -321,7 +322,7 @@ self_test() {
     plant src/ledger/a.rs <<<'use bb8_redis::RedisConnectionManager;'
     catches src/ledger/a.rs:1 "bb8_redis outside src/store/"
     plant src/store/a.rs <<<'use tokio_postgres::Client;'
-    catches src/store/a.rs:1 "tokio_postgres outside src/ledger/"
+    catches src/store/a.rs:1 "tokio_postgres outside src/ledger|application/"
     plant src/app.rs <<<'fn a() { sqlx::query("x"); }'
     catches src/app.rs:1 "sqlx outside src/ledger/"
     plant src/app.rs <<<'use tokio_postgres_rustls::MakeRustlsConnect;'

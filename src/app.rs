@@ -8,7 +8,8 @@ mod readiness;
 pub use crate::compat::app::*;
 
 use crate::access::{Authenticator, CredentialsError};
-use crate::config::{Config, Fsync, SettingsError};
+use crate::application::{self, Database};
+use crate::config::{Config, Fsync, SettingsError, StepsDatabase};
 use crate::coordinator::Coordinator;
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::{Limits, MaxRetention};
@@ -119,6 +120,15 @@ pub(crate) fn quorum_options(settings: &Config) -> Vec<ConnectOptions> {
         ..url.expose().into()
     });
     options.collect()
+}
+
+pub(crate) fn steps_database(settings: &StepsDatabase) -> Result<Database, application::Error> {
+    if settings.url.is_redacted() {
+        let problem = "its password is a placeholder from claimlock config; use the real one";
+        return Err(application::Error::Unsuitable(problem.to_owned()));
+    }
+    let url = settings.url.expose_with_defaults();
+    Database::new(&settings.name, &url, settings.search_path().as_deref())
 }
 
 pub(crate) fn store_settings(settings: &Config) -> StoreSettings {
@@ -296,6 +306,14 @@ async fn serve(
         .map(|files| Tls::open(files, metrics.clone()))
         .transpose()?;
     tracing::info!(version, commit, "starting");
+    let databases: Result<_, _> = settings
+        .steps_databases
+        .iter()
+        .map(steps_database)
+        .collect();
+    let databases = databases.map_err(|error| SettingsError::new(error.to_string()))?;
+    let monitor = application::monitor(databases, metrics.clone());
+    let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor));
     let limits = limits(settings);
     let encryptor = settings
         .sealer

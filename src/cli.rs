@@ -39,6 +39,7 @@ mod renew;
 mod schema;
 mod serve;
 mod signals;
+mod steps;
 mod table;
 mod verify;
 
@@ -91,6 +92,7 @@ enum Subcommands {
     Renew(renew::RenewCommand),
     Release(release::ReleaseCommand),
     Claims(claims::ClaimsCommand),
+    Steps(Box<steps::StepsCommand>),
     Locks(locks::LocksCommand),
     DataLoss(data_loss::DataLossCommand),
     Console(console::ConsoleCommand),
@@ -206,6 +208,7 @@ impl Invocation {
             Subcommands::Renew(renew) => renew.run(matches).await,
             Subcommands::Release(release) => release.run(matches).await,
             Subcommands::Claims(claims) => claims.run(matches).await,
+            Subcommands::Steps(steps) => steps.run(matches).await,
             Subcommands::Locks(locks) => locks.run(matches).await,
             Subcommands::DataLoss(data_loss) => data_loss.run(matches).await,
             Subcommands::Console(console) => console.run(matches).await,

@@ -22,6 +22,8 @@ mod resolve;
 mod schema;
 mod setting;
 mod sources;
+mod steps;
+mod steps_args;
 mod store;
 mod strict;
 mod tenants;
@@ -52,6 +54,8 @@ pub use quorum::LockQuorum;
 pub use redis_url::{RedisUrl, hide_passwords};
 use setting::variable;
 use sources::Sources;
+pub(crate) use steps::StepsDatabase;
+pub(crate) use steps_args::StepsArgs;
 pub use store::RedisAccess;
 pub use values::{Fsync, LogFormat, LogLevel, any_duration, any_size};
 
@@ -100,6 +104,8 @@ pub(crate) struct Config {
     pub ledger_cache_ttl: Option<Duration>,
     /// Whether claims run on the ledger alone.
     pub no_ledger_cache: bool,
+    /// The applications' databases to monitor.
+    pub steps_databases: Vec<StepsDatabase>,
     /// Encrypts responses and checkpoints at rest.
     pub sealer: Encryptor,
     /// Whether new responses are stored compressed.
@@ -321,7 +327,11 @@ impl AllSettingsArgs {
         let mut server = resolve::load(&self.flags.0, &file)?;
         let warnings = &mut server.warnings;
         warnings.retain(|warning| !warning.is_about_client_variable());
-        let client = client::read(Sources::new(&self.flags.0, &file.client))?;
+        let mut sources = Sources::new(&self.flags.0, &file.client);
+        if server.settings.steps_databases.is_empty() {
+            server.settings.steps_databases = steps::read(&mut sources)?;
+        }
+        let client = client::read(sources)?;
         Ok((server, client))
     }
 

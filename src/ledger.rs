@@ -1,5 +1,5 @@
-//! The PostgreSQL ledger: the source of truth for claims, if configured. Only this module may
-//! contain SQL.
+//! The PostgreSQL ledger: the source of truth for claims, if configured. Only this module and
+//! `application` may contain SQL.
 
 mod admin;
 mod cancel;
@@ -38,7 +38,8 @@ use crate::domain::limits::MaxRetention;
 use crate::metrics::{Metrics, StatementMetrics};
 use crate::trace::{Database, System};
 pub use connector::BadLedgerUrl;
-use connector::Connector;
+pub(crate) use connector::{ConnectError, Connector};
+pub(crate) use error::describe as describe_error;
 pub(crate) use gate::Gate;
 use group_commit::Queue;
 pub use health::HEALTH_CHECK_INTERVAL;

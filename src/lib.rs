@@ -12,7 +12,7 @@
 //! coordinator, store → admission → domain
 //! config, store, ledger → endpoint
 //! config → trace
-//! cli → application
+//! cli, app → application → ledger, metrics
 //! cli, rpc → json_bytes
 //! cli, config, rpc, access, store, ledger, trace → tls
 //! ```
@@ -30,7 +30,7 @@
 //! - [`config`]: settings from flags, variables and the configuration file
 //! - [`telemetry`]: log and trace initialization
 //! - `admission`: limits the new work that runs on a store at once
-//! - `application`: the schema of the application's own database, for steps
+//! - `application`: the application's own database, for steps; it uses the ledger's connector
 //! - `endpoint`: the syntax of PostgreSQL connection strings and Redis URLs
 //! - `json_bytes`: bytes in JSON input, as base64, text or JSON
 //! - `tls`: the listener's TLS settings, and the parts that TLS clients share

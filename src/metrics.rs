@@ -11,6 +11,7 @@ mod outcomes;
 mod process;
 mod quorum;
 mod replication;
+mod steps;
 mod uncertain;
 
 pub use calls::{CallMetrics, Code, MethodMetrics, MethodName};
@@ -35,6 +36,7 @@ use quorum::QuorumMetrics;
 use replication::ReplicationMetrics;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use steps::StepMetrics;
 use uncertain::UncertainMetrics;
 
 /// The labels of one series.
@@ -68,6 +70,7 @@ struct Inner {
     handling: Histograms,
     outcomes: Outcomes,
     uncertain: UncertainMetrics,
+    steps: StepMetrics,
     lock_wait: Histogram,
     lock_held: Histogram,
     lost: [Counter; LossReason::ALL.len()],
@@ -119,6 +122,7 @@ impl Metrics {
         );
         let outcomes = Outcomes::register(&mut registry, tenants);
         let uncertain = UncertainMetrics::register(&mut registry);
+        let steps = StepMetrics::register(&mut registry);
         let lock_wait = lock_histogram();
         registry.register_with_unit(
             "claimlock_lock_wait",
@@ -243,6 +247,7 @@ impl Metrics {
             handling,
             outcomes,
             uncertain,
+            steps,
             lock_wait,
             lock_held,
             lost,
@@ -318,6 +323,10 @@ impl Metrics {
             AcquireOutcome::Lost(reason) => self.lost(*reason),
             AcquireOutcome::Acquired(_) | AcquireOutcome::Held(_) => {}
         }
+    }
+
+    pub(crate) fn steps(&self) -> &StepMetrics {
+        &self.0.steps
     }
 
     pub(crate) fn uncertain(&self) -> &UncertainMetrics {

@@ -4,6 +4,7 @@ DO $schema$
 DECLARE
   is_new boolean;
   adds_resumables boolean;
+  adds_audit boolean;
 BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('claimlock_schema'));
 IF to_regproc('claimlock_schema_version') IS NOT NULL THEN
@@ -78,6 +79,22 @@ IF adds_resumables THEN
     give_up_at timestamptz NOT NULL
   );
   CREATE INDEX claimlock_resumables_due ON claimlock_resumables (name, due_at);
+END IF;
+
+adds_audit := to_regclass('claimlock_audit') IS NULL;
+IF adds_audit THEN
+  -- One row for each change by `claimlock steps` or the console. It has no key or result, and the sweep keeps it.
+  CREATE TABLE claimlock_audit (
+    claim text COLLATE "C" NOT NULL,
+    id text COLLATE "C" NOT NULL, -- the reference of the call or function
+    action text NOT NULL,         -- record, allow-retry, resume or end
+    role text NOT NULL DEFAULT session_user,
+    operator text NOT NULL,       -- the user and host, as the tool reports them
+    reason text NOT NULL,
+    at timestamptz NOT NULL,
+    PRIMARY KEY (claim, at, id)
+  );
+  CREATE INDEX claimlock_audit_id ON claimlock_audit (id);
 END IF;
 
 -- An index on "result IS NULL" would cost once its heap-only update, so pending calls are indexed by a column of their own.
@@ -719,6 +736,12 @@ CREATE OR REPLACE VIEW claimlock_unfinished AS
     FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent HAVING count(*) > 0
   ) AS begun;
 
+-- Counts, and the oldest ages in seconds. The server's role needs only this view, so it can read no key, input or result.
+CREATE OR REPLACE VIEW claimlock_backlog AS
+  SELECT * FROM
+    (SELECT count(*) AS calls, greatest(extract(epoch FROM max(age)), 0)::bigint AS call_age FROM claimlock_pending) AS c,
+    (SELECT count(*) AS functions, greatest(extract(epoch FROM max(age)), 0)::bigint AS function_age FROM claimlock_unfinished) AS f;
+
 -- Supabase grants every new object to the roles of its public HTTP API. An existing installation may rely on such a grant.
 DECLARE
   relations text := 'claimlock_effects, claimlock_fences, claimlock_pending';
@@ -726,6 +749,9 @@ DECLARE
 BEGIN
   IF adds_resumables AND roles IS NOT NULL THEN
     EXECUTE 'REVOKE ALL ON claimlock_resumables, claimlock_unfinished FROM ' || roles;
+  END IF;
+  IF adds_audit AND roles IS NOT NULL THEN
+    EXECUTE 'REVOKE ALL ON claimlock_audit, claimlock_backlog FROM ' || roles;
   END IF;
   IF is_new AND roles IS NOT NULL THEN
     EXECUTE 'REVOKE ALL ON ' || relations || ' FROM ' || roles;

@@ -2,17 +2,21 @@
 
 mod batch;
 mod bulk;
-mod export;
+mod conditions;
+pub(super) mod export;
 mod filter;
 mod get;
 pub(super) mod ids;
 mod join;
-mod lookup;
+pub(super) mod lookup;
 mod ls;
 mod plan;
 mod reconcile;
 mod resolve;
 pub(super) mod search;
+mod steps_plan;
+mod summary;
+mod template;
 
 use std::process::ExitCode;
 

@@ -12,6 +12,8 @@ mod http;
 mod locks;
 mod overview;
 mod scan;
+mod step_form;
+mod steps;
 mod view;
 
 use std::net::Ipv4Addr;
@@ -22,6 +24,7 @@ use tokio::net::TcpListener;
 
 use super::connection::ConnectionArgs;
 use super::output::{self, note};
+use super::steps::DatabaseArgs;
 use super::{Error, exit};
 use context::Console;
 
@@ -32,13 +35,14 @@ Examples:
     claimlock console --trace-url 'https://jaeger.example/trace/{trace_id}'
 
 It listens on 127.0.0.1 until you stop it. The URL contains a secret: any local user who has it \
-can act with your credential. Without --tenant, it shows every tenant that you may read.
+can act with your credential. Without --tenant, it shows every tenant that you may read. With \
+--steps-database-url, it also shows pending calls and unfinished functions.
 
 ",
     exit::codes!("\n")
 );
 
-/// Inspect and fix claims and locks in a browser
+/// Inspect and fix claims, steps and locks in a browser
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct ConsoleCommand {
@@ -49,6 +53,9 @@ pub(super) struct ConsoleCommand {
     /// Link trace IDs to this URL, in which {trace_id} is replaced
     #[arg(long, value_name = "URL", value_parser = trace_url)]
     trace_url: Option<String>,
+
+    #[command(flatten)]
+    database: DatabaseArgs,
 
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -64,6 +71,8 @@ impl ConsoleCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let console = Console {
             client: self.connection.client(matches)?,
+            client_without_tenant: self.connection.client_without_tenant(matches)?,
+            database: self.database.optional()?,
             endpoint: self.connection.endpoint(matches)?,
             tenant: self.connection.tenant(matches)?,
             trace_url: self.trace_url,

@@ -8,6 +8,7 @@ mod ledger;
 mod quorum;
 mod replication;
 mod server;
+mod steps;
 mod store;
 mod topology;
 mod uncertain;
@@ -45,7 +46,7 @@ Examples:
     claimlock doctor --strict -o json |
       jq -r '.checks[] | select(.level != \"ok\") | .finding'
 
-Checks the store, lock quorum, ledger and TLS certificate that claimlock serve would use with the same \
+Checks the store, lock quorum, ledger, steps databases and TLS certificate that claimlock serve would use with the same \
 settings, and the server at --endpoint with its uncertain claims. An unacknowledged data loss is a warning. \
 Each check reports ok, warn or FAIL, with a suggested fix. \
 To test permissions, it writes Redis keys that are removed within seconds; it never writes to the \
@@ -195,9 +196,11 @@ impl Doctor {
                 quorum::run(&loaded.settings, MIN_TIMEOUT),
                 ledger::run(&loaded.settings, MIN_TIMEOUT),
                 check_server,
+                steps::run(&loaded.settings.steps_databases),
             )
         };
-        let (store_checks, quorum_checks, ledger_checks, (server_checks, losses)) = checking.await;
+        let (store_checks, quorum_checks, ledger_checks, (server_checks, losses), step_checks) =
+            checking.await;
         let is_reachable =
             |check: &Check| check.level == Level::Ok && ["store", "ledger"].contains(&check.check);
         let claim_store_checks = if ledger_checks.is_empty() {
@@ -217,6 +220,7 @@ impl Doctor {
             .chain(certificate::run(&loaded.settings))
             .chain(server_checks)
             .chain(data_loss::checks(losses, stored_losses))
+            .chain(step_checks)
             .collect();
         let worst = checks.iter().map(|check| check.level).max();
         let tolerated = if fails_on_warnings {

@@ -50,7 +50,7 @@ impl ConfigFile {
             ..Self::default()
         };
         if let Some(client) = root.get("client") {
-            file.client = values(path, table(client)?, schema::CLIENT, &[])?;
+            file.client = values(path, table(client)?, schema::CLIENT_TABLE, &[])?;
         }
         if let Some(all) = root.get("tenants") {
             for (name, tenant) in table(all)? {

@@ -51,7 +51,7 @@ fn id(setting: &Setting) -> String {
 }
 
 /// The default appears only in the help: as a clap default, it would override the file.
-fn arg(setting: &Setting) -> Arg {
+pub(super) fn arg(setting: &Setting) -> Arg {
     let default = setting.default.or(setting.if_unset).unwrap_or("none");
     let arg = Arg::new(id(setting))
         .long(setting.name)
@@ -69,7 +69,7 @@ fn arg(setting: &Setting) -> Arg {
     }
 }
 
-fn value(matches: &ArgMatches, setting: &Setting) -> Option<RawValue> {
+pub(super) fn value(matches: &ArgMatches, setting: &Setting) -> Option<RawValue> {
     let id = id(setting);
     let text = Vec::from_iter(matches.get_many::<String>(&id)?.cloned()).join(",");
     let origin = match matches.value_source(&id) {

@@ -96,8 +96,7 @@ pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError>
     let mut url = sources.url(&URL, &URL_FILE, LedgerUrl::parse)?;
     let password = sources.secret(&PASSWORD, &PASSWORD_FILE)?;
     if let Some(url) = &mut url {
-        let variable = |name: &str| std::env::var_os(name)?.into_string().ok();
-        url.variables = defaults::apply(&mut url.parameters, variable)
+        url.apply_defaults(&[])
             .map_err(|problem| SettingsError::new(format!("{}: {problem}", URL.name)))?;
         if !url.variables.is_empty() {
             let names = Err(url.variables.join(", "));
@@ -214,6 +213,23 @@ impl LedgerUrl {
             variables: Vec::new(),
             released_cache_ttl: None,
         })
+    }
+
+    /// Sets the omitted parameters as libpq does, but not from the `ignored` variables.
+    pub(super) fn apply_defaults(&mut self, ignored: &[&str]) -> Result<(), String> {
+        let variable = |name: &str| {
+            let value = std::env::var_os(name).filter(|_| !ignored.contains(&name));
+            value?.into_string().ok()
+        };
+        self.variables = defaults::apply(&mut self.parameters, variable)?;
+        Ok(())
+    }
+
+    /// The database's name, unless an unencoded password may have become part of it.
+    pub(super) fn database(&self) -> Option<&str> {
+        self.parameters
+            .get("dbname")
+            .filter(|name| !name.contains('@'))
     }
 
     /// The connection string as written, with its password.

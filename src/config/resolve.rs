@@ -7,7 +7,7 @@ use super::setting::variable;
 use super::sources::{RawValues, Sources};
 use super::{
     Config, LoadedConfig, SettingsError, cgroup, encryption, environment, ledger, limits,
-    listeners, observability, quorum, quotas, schema, store, strict, tenants, tls, values,
+    listeners, observability, quorum, quotas, schema, steps, store, strict, tenants, tls, values,
 };
 use crate::domain::quota::Quotas;
 
@@ -71,6 +71,7 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
         ledger: ledger::read(sources)?,
         ledger_cache_ttl: listeners::optional_limit(sources, &ledger::CACHE_TTL)?,
         no_ledger_cache: sources.switch(&ledger::NO_CACHE)?,
+        steps_databases: steps::read(sources)?,
         sealer: encryption::read(sources)?,
         compress_responses: sources.switch(&limits::COMPRESS_RESPONSES)?,
         max_retention: sources.duration(&limits::MAX_RETENTION)?,

@@ -2,7 +2,7 @@
 
 use super::setting::{Setting, Topic};
 use super::{
-    client, encryption, ledger, limits, listeners, observability, quorum, quotas, store, tls,
+    client, encryption, ledger, limits, listeners, observability, quorum, quotas, steps, store, tls,
 };
 
 pub(super) const CONFIG: Setting = Setting::new(
@@ -37,6 +37,7 @@ pub(super) const SERVER: &[Topic] = &[
     store::TOPIC,
     quorum::TOPIC,
     ledger::TOPIC,
+    steps::TOPIC,
     encryption::TOPIC,
     limits::TOPIC,
     listeners::SHUTDOWN,
@@ -47,6 +48,9 @@ pub(super) const SERVER: &[Topic] = &[
 ];
 
 pub(super) const CLIENT: &[Topic] = &[client::TOPIC];
+
+/// The keys of the `[client]` table.
+pub(super) const CLIENT_TABLE: &[Topic] = &[client::TOPIC, steps::TOPIC];
 
 pub(super) fn settings(topics: &[Topic]) -> impl Iterator<Item = &'static Setting> {
     topics.iter().flat_map(|topic| topic.settings)

@@ -13,7 +13,7 @@ use super::tls::{self, Mode};
 use crate::endpoint::connection_string::ConnectionString;
 use credentials::{CredentialSource, Credentials};
 pub use error::BadLedgerUrl;
-pub(super) use error::ConnectError;
+pub(crate) use error::ConnectError;
 use futures_util::stream;
 use futures_util::{StreamExt as _, pin_mut};
 use options::Host;
@@ -62,7 +62,7 @@ struct Address {
 }
 
 /// Opens connections to PostgreSQL.
-pub(super) struct Connector {
+pub(crate) struct Connector {
     /// Without host, password and TLS mode.
     config: Config,
     hosts: Vec<Host>,
@@ -78,15 +78,28 @@ pub(super) struct Connector {
 }
 
 /// A client and its I/O task, which exits when the connection closes.
-pub(super) struct Connected {
-    pub(super) client: Client,
-    pub(super) driver: JoinHandle<()>,
+pub(crate) struct Connected {
+    pub(crate) client: Client,
+    pub(crate) driver: JoinHandle<()>,
     pub(super) canceller: Canceller,
 }
 
 impl Connector {
     pub(super) fn of(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
-        let parameters = ConnectionString::parse(&settings.url).map_err(BadLedgerUrl)?;
+        Self::new(
+            &settings.url,
+            settings.password.as_deref(),
+            settings.timeout,
+        )
+    }
+
+    /// `password` overrides the URL's.
+    pub(crate) fn new(
+        url: &str,
+        password: Option<&str>,
+        request_timeout: Duration,
+    ) -> Result<Self, BadLedgerUrl> {
+        let parameters = ConnectionString::parse(url).map_err(BadLedgerUrl)?;
         parameters.check().map_err(BadLedgerUrl)?;
         if parameters.get("service").is_some() {
             let problem = "service is supported only in the ledger-url setting";
@@ -97,7 +110,7 @@ impl Connector {
 
         let mut config = options::driver_config(&parameters).map_err(BadLedgerUrl)?;
         let timeout = options::seconds(&parameters, "connect_timeout");
-        let tcp_timeout = connect_timeout(settings.timeout);
+        let tcp_timeout = connect_timeout(request_timeout);
         config.connect_timeout(timeout.unwrap_or(tcp_timeout));
         if tls.is_direct {
             config.ssl_negotiation(SslNegotiation::Direct);
@@ -111,7 +124,6 @@ impl Connector {
             None if hosts.len() > 1 => Target::ReadWrite,
             _ => Target::Any,
         };
-        let password = settings.password.as_deref();
         Ok(Self {
             config,
             hosts,
@@ -136,7 +148,7 @@ impl Connector {
     }
 
     /// Opens a connection. Server notices are passed to `notice`.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         &self,
         notice: impl Fn(String) + Clone + Send + Sync + 'static,
     ) -> Result<Connected, ConnectError> {

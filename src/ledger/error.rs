@@ -41,7 +41,7 @@ pub(super) fn is_lock_timeout(error: &Error) -> bool {
 
 /// Formats an error with its source chain. `doctor::connectivity`, `migrate` and `group_commit`
 /// match on substrings of the result.
-pub(super) fn describe(error: &Error) -> String {
+pub(crate) fn describe(error: &Error) -> String {
     if let Some(error) = error.as_db_error() {
         return format!("{} (SQLSTATE {})", error.message(), error.code().code());
     }

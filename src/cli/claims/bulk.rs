@@ -8,17 +8,16 @@ use claimlock_client::internal::proto::InspectedClaim;
 use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
 use claimlock_client::{Client, json};
 use serde_json::value::RawValue;
-use serde_json::{Deserializer, Map, Value};
+use serde_json::{Map, Value};
 
 use super::super::Error;
 use super::super::confirm::{Confirm, not_applied};
-use super::super::input::Input;
-use super::super::output::{Format, note, printable};
+use super::super::input::{Input, usage};
+use super::super::output::{Format, note};
 use super::batch::{self, Change};
 use super::{Claim, is_unresolved, state};
-use crate::config::SettingsError;
 use crate::domain::name::OperatorReason;
-use crate::{json_bytes, text_file};
+use crate::json_bytes;
 
 const CONCURRENCY: usize = 16;
 /// The fields of a line that belong to InspectedClaim. The others are ClaimInfo's.
@@ -26,12 +25,7 @@ const DETAILS: [&str; 4] = ["etag", "leaseEndedAt", "leaseEndedAgo", "lateChange
 /// The fields that `--call` and `claims match` add for the reader.
 const ANNOTATIONS: [&str; 3] = ["reference", "downstreamKeys", "row"];
 
-pub(super) fn usage(message: impl AsRef<str>) -> Error {
-    SettingsError::new(printable(message.as_ref())).into()
-}
-
-/// Validates the whole input, so that a mistake in it changes nothing. Accepts the forms that jq
-/// writes: one claim per line, indented, or in an array.
+/// Validates the whole input, so that a mistake in it changes nothing.
 pub(super) fn read(
     input: &Input,
     resolution: &Resolution,
@@ -39,40 +33,25 @@ pub(super) fn read(
     only_tenant: Option<&str>,
 ) -> Result<Vec<Change>, Error> {
     OperatorReason::parse(reason.to_owned()).map_err(|invalid| usage(invalid.why))?;
-    let text = text_file::decode(&input.read()?);
-    let mut values = Deserializer::from_slice(&text).into_iter::<&RawValue>();
     let (mut changes, mut seen) = (Vec::<Change>::new(), HashMap::new());
-    while let Some(value) = values.next() {
-        let value = value.map_err(|error| {
-            usage(format!(
-                "--from: expected the output of claims ls -o json: {error}"
-            ))
-        })?;
-        let invalid = |why: &str| {
-            let line = text[..values.byte_offset()]
-                .split(|byte| *byte == b'\n')
-                .count();
-            usage(format!("--from: line {line}: {why}; nothing was changed"))
-        };
-        let entries = serde_json::from_str(value.get()).unwrap_or_else(|_| vec![value]);
-        for entry in entries {
-            let change = parse(entry, resolution, reason).map_err(|why| invalid(&why))?;
-            let Claim { info, details } = &change.claim;
-            if let Some(tenant) = only_tenant.filter(|tenant| is_outside(&change, tenant)) {
-                return Err(invalid(&format!(
-                    "key {:?} belongs to tenant {}, but --tenant is {tenant}",
-                    info.key, info.tenant
-                )));
-            }
-            let name = [&info.tenant, &info.scope, &info.key, &details.etag].map(Clone::clone);
-            // A listing can repeat a claim.
-            match changes.get(*seen.entry(name).or_insert(changes.len())) {
-                None => changes.push(change),
-                Some(earlier) if earlier.resolution == change.resolution => {}
-                Some(_) => return Err(invalid(&format!("key {:?} has two responses", info.key))),
-            }
+    input.for_each_json("claims ls -o json", |entry| {
+        let change = parse(entry, resolution, reason)?;
+        let Claim { info, details } = &change.claim;
+        if let Some(tenant) = only_tenant.filter(|tenant| is_outside(&change, tenant)) {
+            return Err(format!(
+                "key {:?} belongs to tenant {}, but --tenant is {tenant}",
+                info.key, info.tenant
+            ));
         }
-    }
+        let name = [&info.tenant, &info.scope, &info.key, &details.etag].map(Clone::clone);
+        // A listing can repeat a claim.
+        match changes.get(*seen.entry(name).or_insert(changes.len())) {
+            None => changes.push(change),
+            Some(earlier) if earlier.resolution == change.resolution => {}
+            Some(_) => return Err(format!("key {:?} has two responses", info.key)),
+        }
+        Ok(())
+    })?;
     Ok(changes)
 }
 
@@ -94,6 +73,9 @@ pub(super) fn note_other_tenant(changes: &[Change], configured: &str) {
 fn parse(entry: &RawValue, resolution: &Resolution, reason: &str) -> Result<Change, String> {
     let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(entry.get())
         .map_err(|_| "expected a JSON object from claims ls -o json")?;
+    if fields.contains_key("kind") {
+        return Err("this is a step, not a claim; use claimlock steps".to_owned());
+    }
     let response = fields.remove("response");
     if let Some(planned) = fields.remove("resolution")
         && !matches!(

@@ -31,7 +31,7 @@ impl Row {
         self.filled().any(|cell| is_same_text(cell, text))
     }
 
-    fn filled(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn filled(&self) -> impl Iterator<Item = &str> {
         self.cells.iter().filter(|cell| !cell.is_empty())
     }
 }
@@ -111,13 +111,28 @@ pub(super) fn is_same_text(a: &str, b: &str) -> bool {
 }
 
 /// Removes padding, and the `="007"` or `'007` that makes a spreadsheet keep a value as text.
-pub(super) fn clean(cell: &str) -> &str {
+pub(in crate::cli) fn clean(cell: &str) -> &str {
     let cell = cell.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\u{200b}".contains(c));
     let formula = cell.strip_prefix('=').unwrap_or(cell);
     let quoted = formula
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'));
     quoted.or(cell.strip_prefix('\'')).unwrap_or(cell)
+}
+
+/// Some providers print a reference or downstream key in upper case, or as a UUID.
+pub(in crate::cli) fn fold(id: &str) -> String {
+    let digits = id.replace('-', "");
+    let has_id_length = matches!((id.len(), digits.len()), (32 | 36, 32) | (64, 64));
+    match has_id_length && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => digits.to_ascii_lowercase(),
+        false => id.to_owned(),
+    }
+}
+
+/// Whether a spreadsheet has read a long ID as a number.
+pub(super) fn is_rounded(id: &str) -> bool {
+    id.to_lowercase().contains("e+") && id.replace(',', ".").parse::<f64>().is_ok()
 }
 
 fn decode(bytes: &[u8]) -> Result<String, &'static str> {

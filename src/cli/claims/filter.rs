@@ -97,7 +97,7 @@ pub(super) fn age_of(claim: &Claim) -> Duration {
 pub(super) struct Selection {
     /// Include all tenants
     #[arg(long)]
-    all_tenants: bool,
+    pub(super) all_tenants: bool,
 
     /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "")]

@@ -6,7 +6,10 @@ use clap::{ArgMatches, Args};
 use futures_util::TryFutureExt as _;
 
 use super::super::connection::ConnectionArgs;
-use super::super::output::{self, Format, TableOutput};
+use super::super::output::{self, Format, TableOutput, note, printable};
+use super::super::steps::DatabaseArgs;
+use super::super::steps::describe::timeline;
+use super::super::steps::ids::identity;
 use super::super::{Error, exit};
 use super::ids::CallArg;
 use super::{Claim, lookup};
@@ -25,7 +28,8 @@ Examples:
       jq -e '.state == \"CLAIM_STATE_COMPLETED\"'
 
 Request, response and checkpoint contents are never shown. JSON output is the ClaimInfo message \
-with the other fields of InspectedClaim, such as the etag.
+with the other fields of InspectedClaim, such as the etag. With --steps-database-url, the table is \
+followed by the claim's steps, with their inputs and results.
 
 ",
     exit::codes!(
@@ -54,6 +58,9 @@ pub(super) struct Get {
     output: TableOutput,
 
     #[command(flatten)]
+    database: DatabaseArgs,
+
+    #[command(flatten)]
     connection: ConnectionArgs,
 }
 
@@ -69,6 +76,15 @@ impl Get {
         match self.output.format {
             Format::Json => output::line(&self.call.to_json(&claim).to_string())?,
             Format::Table => output::write(claim.describe(self.call.ids(&claim.info)).as_bytes())?,
+        }
+        if self.output.format == Format::Table
+            && let Some(database) = self.database.optional()?
+        {
+            match database.history(identity(&claim.info)).await {
+                Ok(Some(history)) => output::write(format!("\n{}", timeline(&history)).as_bytes())?,
+                Ok(None) => note(format_args!("no steps in database {}", database.name)),
+                Err(error) => note(printable(&format!("steps were not checked: {error}"))),
+            }
         }
         Ok(ExitCode::SUCCESS)
     }

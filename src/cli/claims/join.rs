@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use claimlock_client::internal::proto::ClaimInfo;
 
-use super::export::{Row, clean};
+use super::export::{Row, clean, fold};
 use super::full_name;
 use super::ids::CallArg;
 
@@ -62,11 +62,7 @@ impl<'a> Join<'a> {
             }
             rows.extend(&entry.rows);
         }
-        if let Some(Row { line, .. }) = rows.iter().find(|row| row.may_be_merged) {
-            return Err(format!(
-                "a stray quote may have joined line {line} with the next"
-            ));
-        }
+        require_whole(&rows)?;
         let mut others = altered(&claim.key);
         others.retain(|id| *id != fold(&claim.key));
         match others.iter().find_map(|id| self.by_id.get(id)) {
@@ -79,13 +75,12 @@ impl<'a> Join<'a> {
     }
 }
 
-/// Some providers print a reference or downstream key in upper case, or as a UUID.
-fn fold(id: &str) -> String {
-    let digits = id.replace('-', "");
-    let has_id_length = matches!((id.len(), digits.len()), (32 | 36, 32) | (64, 64));
-    match has_id_length && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        true => digits.to_ascii_lowercase(),
-        false => id.to_owned(),
+pub(super) fn require_whole(rows: &[&Row]) -> Result<(), String> {
+    match rows.iter().find(|row| row.may_be_merged) {
+        Some(Row { line, .. }) => Err(format!(
+            "a stray quote may have joined line {line} with the next"
+        )),
+        None => Ok(()),
     }
 }
 

@@ -18,7 +18,7 @@ const MAX_HINTS: usize = 5;
 
 /// Visits every claim with the prefix that the credential may read, possibly more than once. With
 /// `stop_at`, no further page is read after that time. The client must have no tenant.
-pub(super) async fn scan(
+pub(in crate::cli) async fn scan(
     client: &Client,
     prefix: &str,
     stop_at: Option<Instant>,

@@ -1,23 +1,27 @@
 //! `claimlock claims match`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write as _};
+use std::fs;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use claimlock_client::internal::proto::ClaimInfo;
 use clap::{ArgMatches, Args};
 use serde_json::Value;
 
-use super::super::connection::ConnectionArgs;
+use super::super::connection::{ConnectionArgs, explicit_tenant};
 use super::super::humanize::text;
-use super::super::input::Input;
+use super::super::input::{Input, usage};
 use super::super::output::{self, note};
-use super::super::table::Table;
+use super::super::steps::{DatabaseArgs, advice};
 use super::super::{Error, exit};
-use super::bulk::usage;
-use super::export::{Export, Row, is_same_text};
+use super::conditions::{self, Condition, Conditions, MISSING, PAID_WITH_OTHERS, REVERSED};
+use super::export::{Export, Row, is_rounded};
 use super::filter::{Selection, note_near_misses};
 use super::ids::CallArg;
 use super::join::Join;
+use super::steps_plan::StepsPlan;
+use super::summary::Summary;
+use super::template::Template;
 use super::{Claim, lookup};
 
 const HELP: &str = concat!(
@@ -29,9 +33,15 @@ Examples:
     claimlock claims resolve --from plan.jsonl --complete --status 201 \\
       --reason 'outage 7: charged'
 
+  Plan to record the results of pending calls, then preview that:
+    claimlock claims match charges.csv --call charge --column 'Request ID' \\
+      --paid Type=charge --reversed Type=refund --steps-plan calls.jsonl \\
+      --result '{\"id\": \"{{Charge ID}}\", \"paid\": true}' > plan.jsonl
+    claimlock steps record --from calls.jsonl --reason 'outage 7' --dry-run
+
 Changes nothing. Prints a plan on standard output, and each claim's result on standard error. The \
 plan has the claims with exactly one paid row that fits no other claim, and can only complete them. \
-Completing a claim skips its handler's remaining steps.
+Completing a claim skips its handler's remaining work, but does not stop a resumable function.
 
 ",
     exit::codes!(
@@ -41,9 +51,18 @@ Completing a claim skips its handler's remaining steps.
     )
 );
 
-const MAX_VALUES_SHOWN: usize = 10;
+/// A step has no operation, and the other filters would hide unfinished payments.
+const CLAIM_FILTERS: [&str; 7] = [
+    "prefix",
+    "operation",
+    "route",
+    "scope",
+    "user",
+    "key",
+    "max_age",
+];
 
-/// Match uncertain claims with a provider's CSV export
+/// Match uncertain claims and pending calls with a provider's CSV export
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Match {
@@ -56,12 +75,25 @@ pub(super) struct Match {
     column: String,
 
     /// The rows that mean paid; if repeated, each column must have one of its values
-    #[arg(long, value_name = "COLUMN=VALUE", value_parser = condition, required_unless_present = "all_paid")]
-    paid: Vec<(String, String)>,
+    #[arg(long, value_name = "COLUMN=VALUE", value_parser = conditions::parse, required_unless_present = "all_paid")]
+    paid: Vec<Condition>,
 
     /// Every row means paid: the export has no failed or pending charges
     #[arg(long, conflicts_with = "paid")]
     all_paid: bool,
+
+    /// The rows that mean a refund or cancellation, which keeps a payment out of both plans; if
+    /// repeated, one condition is enough
+    #[arg(long, value_name = "COLUMN=VALUE", value_parser = conditions::parse)]
+    reversed: Vec<Condition>,
+
+    /// Also match the pending calls named by --call, and write a plan for steps record to this file
+    #[arg(long, value_name = "PATH", requires_all = ["call", "result"], conflicts_with_all = CLAIM_FILTERS)]
+    steps_plan: Option<PathBuf>,
+
+    /// With --steps-plan: the result of a paid call, as JSON in which {{COLUMN}} is a cell of its row
+    #[arg(long, value_name = "TEMPLATE", requires = "steps_plan")]
+    result: Option<String>,
 
     #[command(flatten)]
     call: CallArg,
@@ -70,74 +102,62 @@ pub(super) struct Match {
     selection: Selection,
 
     #[command(flatten)]
+    database: DatabaseArgs,
+
+    #[command(flatten)]
     connection: ConnectionArgs,
-}
-
-fn condition(text: &str) -> Result<(String, String), &'static str> {
-    let (column, value) = text
-        .split_once('=')
-        .ok_or("expected COLUMN=VALUE, such as Status=succeeded")?;
-    Ok((column.to_owned(), value.to_owned()))
-}
-
-/// The values that mean paid, by column.
-struct Paid<'a>(BTreeMap<usize, Vec<&'a str>>);
-
-impl<'a> Paid<'a> {
-    /// Fails if no row is paid, because a misspelled value would report every claim as not paid.
-    fn new(conditions: &'a [(String, String)], export: &Export) -> Result<Self, String> {
-        let mut paid = Self(BTreeMap::new());
-        for (name, value) in conditions {
-            let column = export.column(name)?;
-            paid.0.entry(column).or_default().push(value);
-            let seen = BTreeSet::from_iter(export.rows.iter().map(|row| row.cell(column)));
-            if !seen.iter().any(|cell| is_same_text(cell, value)) {
-                let seen = Vec::from_iter(seen.iter().take(MAX_VALUES_SHOWN));
-                note(format_args!(
-                    "warning: no row has {value:?} in column {name:?}; found {seen:?}"
-                ));
-            }
-        }
-        match export.rows.iter().any(|row| paid.covers(row)) {
-            true => Ok(paid),
-            false => Err(format!(
-                "none of its {} rows is paid; check --paid",
-                export.rows.len()
-            )),
-        }
-    }
-
-    fn covers(&self, row: &Row) -> bool {
-        let has = |column, value| is_same_text(row.cell(column), value);
-        (self.0.iter()).all(|(column, values)| values.iter().any(|value| has(*column, value)))
-    }
-
-    /// Lists the rows with the values that decide about them.
-    fn describe(&self, rows: &[&Row]) -> String {
-        let rows = rows.iter().map(|row| {
-            let values = self.0.keys().map(|n| format!(" {:?}", row.cell(*n)));
-            format!("line {}{}", row.line, String::from_iter(values))
-        });
-        Vec::from_iter(rows).join(", ")
-    }
 }
 
 impl Match {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let invalid = |why| usage(format!("cannot use the export: {why}"));
         let mut columns = vec![&*self.column];
-        columns.extend(self.paid.iter().map(|(column, _)| &**column));
+        let conditions = self.paid.iter().chain(&self.reversed);
+        columns.extend(conditions.map(|(column, _)| &**column));
         let export = Export::parse(&self.file.read()?, &columns).map_err(invalid)?;
         let column = export.column(&self.column).map_err(invalid)?;
-        let paid = Paid::new(&self.paid, &export).map_err(invalid)?;
+        let conditions = Conditions::new(&self.paid, &self.reversed, &export).map_err(invalid)?;
         warn_of_rounded_ids(&export, column);
 
+        let database = self.database.optional()?;
+        if let Some((path, template)) = self.steps_plan.as_ref().zip(self.result.as_ref()) {
+            if matches!(&self.file, Input::File(export) if export == path) {
+                return Err(usage("--steps-plan would overwrite the export"));
+            }
+            let template = Template::parse(template, &export);
+            let plan = StepsPlan {
+                database: database.as_ref().ok_or_else(DatabaseArgs::missing)?,
+                conditions: &conditions,
+                template: template.map_err(|why| usage(format!("--result: {why}")))?,
+                name: self.call.call.as_deref().unwrap_or_default(),
+                only_tenant: explicit_tenant(matches).filter(|_| !self.selection.all_tenants),
+            };
+            let (plan, file) = (plan.build(&export.rows, column).await?, path.clone());
+            fs::write(path, plan).map_err(|source| Error::File { file, source })?;
+        } else {
+            note("steps were not checked: for the pending calls of call_once, add --steps-plan");
+        }
+        let planned = self
+            .plan_claims(&export, column, &conditions, matches)
+            .await?;
+        advice::warn(database.as_ref(), &planned, true).await;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Prints the plan, and returns its claims.
+    async fn plan_claims(
+        &self,
+        export: &Export,
+        column: usize,
+        conditions: &Conditions<'_>,
+        matches: &ArgMatches,
+    ) -> Result<Vec<ClaimInfo>, Error> {
         let client = self.selection.client(&self.connection, matches)?;
         let (claims, near_misses) = self.selection.list(&client).await?;
         note_near_misses(near_misses);
         if claims.is_empty() {
             note("no uncertain claims; check --tenant and the filters");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(Vec::new());
         }
         // A row can belong to a claim that the filters exclude.
         let mut join = Join::new(&export.rows, column, &self.call);
@@ -145,40 +165,33 @@ impl Match {
         let client = self.connection.client_without_tenant(matches)?;
         lookup::scan(&client, "", None, |claim| join.add_owner(&claim)).await?;
 
-        let mut results = BTreeMap::<_, Vec<_>>::new();
+        let (mut summary, mut planned) = (Summary::default(), Vec::new());
         let mut relies_on_scoped_key = false;
         for claim in &claims {
             let info = &claim.info;
             let (result, detail) = match join.rows(info) {
                 Err(why) => ("ambiguous", why),
                 Ok(rows) => {
-                    let result = match Vec::from_iter(rows.iter().filter(|r| paid.covers(r)))[..] {
-                        [] if rows.is_empty() => "missing",
-                        [] => "no-paid-row",
-                        [row] => {
-                            relies_on_scoped_key |=
-                                !info.scope.is_empty() && row.cell(column) == info.key;
-                            output::line(&self.plan_line(claim, &export, row).to_string())?;
-                            "paid"
-                        }
-                        _ => "paid-twice",
-                    };
-                    (result, paid.describe(&rows))
+                    let (result, paid) = conditions.classify(&rows);
+                    if let Some(row) = paid {
+                        relies_on_scoped_key |=
+                            !info.scope.is_empty() && row.cell(column) == info.key;
+                        output::line(&self.plan_line(claim, export, row).to_string())?;
+                        planned.push(info.clone());
+                    }
+                    (result, conditions.describe(&rows))
                 }
             };
             let cells = [&*info.key, &info.scope, &info.tenant, result, &detail];
-            results
-                .entry(result)
-                .or_default()
-                .push(cells.map(text).into());
+            summary.add(result, cells.map(text).into());
         }
-        report(&results);
+        report(&summary);
         if relies_on_scoped_key {
             note(
                 "warning: a row that matches by key could be that of another user's expired, forgotten or lost claim, unless keys are unique",
             );
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(planned)
     }
 
     /// `resolution` makes `resolve --from` refuse any other action.
@@ -194,8 +207,6 @@ impl Match {
 }
 
 fn warn_of_rounded_ids(export: &Export, column: usize) {
-    let is_rounded =
-        |id: &str| id.to_lowercase().contains("e+") && id.replace(',', ".").parse::<f64>().is_ok();
     if let Some(row) = export.rows.iter().find(|row| is_rounded(row.cell(column))) {
         note(format_args!(
             "warning: a spreadsheet has rounded IDs, such as {} on line {}, so their claims will \
@@ -206,22 +217,23 @@ fn warn_of_rounded_ids(export: &Export, column: usize) {
     }
 }
 
-/// Prints the table rows of each result, and a summary.
-fn report(results: &BTreeMap<&str, Vec<Vec<String>>>) {
-    let rows = Vec::from_iter(results.values().flatten().cloned());
-    let table = Table::new(vec!["KEY", "SCOPE", "TENANT", "RESULT", "DETAIL"]).page(&rows);
-    // A failed write to standard error cannot be reported.
-    let _ = io::stderr().write_all(table.as_bytes());
-    let counts = results
-        .iter()
-        .map(|(name, rows)| format!("{} {name}", rows.len()));
-    note(Vec::from_iter(counts).join(", ") + "; only the result \"paid\" is in the plan");
-    if results.contains_key("missing") {
-        note("a missing claim may still be paid; check --call, --column and the export's period");
-    }
-    if results.contains_key("paid") {
-        note(
-            "warning: completing a claim skips its handler's remaining steps, such as saving the order; do them yourself",
-        );
-    }
+fn report(summary: &Summary) {
+    let counts = summary.print(vec!["KEY", "SCOPE", "TENANT", "RESULT", "DETAIL"]);
+    note(match summary.count(PAID_WITH_OTHERS) {
+        0 => format!("{counts}; only the result \"paid\" is in the plan"),
+        _ => format!("{counts}; only \"paid\" and {PAID_WITH_OTHERS:?} are in the plan"),
+    });
+    summary.explain(
+        MISSING,
+        "a missing claim may still be paid; check --call, --column and the export's period",
+    );
+    summary.explain(
+        PAID_WITH_OTHERS,
+        "warning: a claim with other rows may have been refunded or cancelled; check them before \
+         anyone creates its order, and name the reversals with --reversed",
+    );
+    summary.explain(
+        REVERSED,
+        "a reversed claim stays uncertain; forgetting it would let a retry charge again",
+    );
 }

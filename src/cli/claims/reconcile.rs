@@ -22,6 +22,7 @@ use super::super::command::{CommandLine, Termination};
 use super::super::connection::ConnectionArgs;
 use super::super::humanize::short;
 use super::super::output::TableOutput;
+use super::super::steps::{DatabaseArgs, advice};
 use super::super::{Error, exit};
 use super::Claim;
 use super::batch::{self, Change, Outcome, describe_change};
@@ -89,6 +90,9 @@ pub(super) struct Reconcile {
     output: TableOutput,
 
     #[command(flatten)]
+    database: DatabaseArgs,
+
+    #[command(flatten)]
     connection: ConnectionArgs,
 
     #[command(flatten)]
@@ -125,6 +129,8 @@ impl Reconcile {
         let client = self.selection.client(&self.connection, matches)?;
         let (claims, near_misses) = self.selection.list(&client).await?;
         note_near_misses(near_misses);
+        let names = Vec::from_iter(claims.iter().map(|claim| claim.info.clone()));
+        advice::warn(self.database.optional()?.as_ref(), &names, true).await;
         let reconcile = async |claim: &Claim| self.reconcile(&client, claim).await;
         let (jobs, format) = (self.jobs.get(), self.output.format);
         let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;

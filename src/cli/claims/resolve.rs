@@ -18,8 +18,9 @@ use super::super::complete::{header, response};
 use super::super::confirm::{Confirm, not_applied};
 use super::super::connection::{ConnectionArgs, explicit_tenant};
 use super::super::humanize::duration;
-use super::super::input::Input;
+use super::super::input::{Input, usage};
 use super::super::output::{self, Format, TableOutput, note};
+use super::super::steps::{DatabaseArgs, advice};
 use super::super::table::Table;
 use super::super::{Error, exit};
 use super::batch::{Change, describe_change};
@@ -132,6 +133,9 @@ pub(super) struct Resolve {
     output: TableOutput,
 
     #[command(flatten)]
+    database: DatabaseArgs,
+
+    #[command(flatten)]
     connection: ConnectionArgs,
 }
 
@@ -172,7 +176,7 @@ impl Resolve {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         if let Some(input) = &self.from {
             if self.body.is_some() || !self.headers.is_empty() {
-                return Err(bulk::usage(
+                return Err(usage(
                     "--body and --header would replay one response to many users; with --from, \
                      give each line its own \"response\", or pass only --status",
                 ));
@@ -181,6 +185,8 @@ impl Resolve {
             let changes = bulk::read(input, &self.resolution()?, &self.reason, only)?;
             bulk::note_other_tenant(&changes, &self.connection.tenant(matches)?);
             let client = self.connection.client(matches)?;
+            self.warn(changes.iter().map(|c| c.claim.info.clone()).collect())
+                .await?;
             let confirm = (!self.dry_run).then_some(&self.confirm);
             return bulk::run(&client, &changes, confirm, self.output.format).await;
         }
@@ -196,6 +202,9 @@ impl Resolve {
             .or_else(async |e| Err(lookup::explain(e, key, self.output.format, connect).await))
             .await?;
         let refusal = self.refusal(&before);
+        if refusal.is_none() {
+            self.warn(vec![before.info.clone()]).await?;
+        }
         if !is_pinned {
             if let Some(why) = refusal {
                 return Err(not_applied(format!("claim not resolved: {why}")));
@@ -247,6 +256,18 @@ impl Resolve {
         Err(not_applied(format!("claim not resolved: {why}")))
     }
 
+    /// Says what completing or forgetting does not stop.
+    async fn warn(&self, claims: Vec<ClaimInfo>) -> Result<(), Error> {
+        if self.action.complete || self.action.forget {
+            let database = self.database.optional()?;
+            advice::warn(database.as_ref(), &claims, self.action.complete).await;
+        }
+        if self.action.forget && !claims.is_empty() {
+            note(format_args!("warning: {}", advice::MAY_BE_RUNNING));
+        }
+        Ok(())
+    }
+
     fn resolution(&self) -> Result<Resolution, Error> {
         Ok(match &self.action {
             Action { complete: true, .. } => {
@@ -258,7 +279,7 @@ impl Resolve {
                 extend: Some(time), ..
             } => {
                 let time = (*time).try_into();
-                Resolution::Extend(time.map_err(|_| bulk::usage("--extend is too long"))?)
+                Resolution::Extend(time.map_err(|_| usage("--extend is too long"))?)
             }
             Action { .. } => Resolution::EraseResponse(EraseResponse {}),
         })

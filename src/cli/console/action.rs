@@ -49,7 +49,7 @@ impl Action {
                 "If the work was done. Retries get the response that you store, and do not run it."
             }
             Self::Forget => {
-                "If the work was not done and its holder has stopped. The next retry runs it, so a mistake runs it twice."
+                "If the work was not done and has stopped. Its holder, or a gateway's upstream, may still be running. The next retry runs it, so a mistake runs it twice."
             }
             Self::Extend => {
                 "If you need more time. Retries stay blocked, and the claim expires later."
@@ -111,13 +111,17 @@ impl Item {
         serde_json::to_string(self).expect("strings are serializable")
     }
 
-    pub(super) async fn read_claim(&self, client: &Client) -> Result<Option<Claim>, Failure> {
-        let name = ClaimInfo {
+    pub(super) fn claim_name(&self) -> ClaimInfo {
+        ClaimInfo {
             tenant: self.tenant.clone(),
             scope: self.scope.clone(),
             key: self.name.clone(),
             ..Default::default()
-        };
+        }
+    }
+
+    pub(super) async fn read_claim(&self, client: &Client) -> Result<Option<Claim>, Failure> {
+        let name = self.claim_name();
         Ok(Claim::inspect(client, &name, false).await?.map(|c| c.0))
     }
 

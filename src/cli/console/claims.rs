@@ -49,7 +49,7 @@ fn matches(context: &Context<'_>, claim: &Claim) -> bool {
         && period(context).is_none_or(|period| period.contains(&lease_end(claim)))
 }
 
-async fn read(
+pub(super) async fn read(
     context: &Context<'_>,
     state: ClaimState,
     from: String,

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use maud::{Markup, html};
 
 use super::super::humanize::text;
+use super::super::steps::advice;
 use super::action::{Action, Item, LATE_HOLDER, NotApplied};
 use super::context::Context;
 use super::view;
@@ -104,10 +105,17 @@ impl Form<'_> {
     async fn ask(&self, problem: Option<&str>) -> Markup {
         let (context, action, client) = (self.context, self.action, &self.context.console.client);
         let previews = join_all(self.items.iter().map(|item| item.preview(client, action))).await;
+        let mut warnings = Vec::new();
+        if matches!(action, Action::Complete | Action::Forget) {
+            let claims = Vec::from_iter(self.items.iter().map(Item::claim_name));
+            let database = context.console.database.as_ref();
+            warnings = advice::warnings(database, &claims, action == Action::Complete).await;
+        }
         let input = |name, label: &str| html! { label { (label) input name=(name) value=(context.get(name)) required autocomplete="off"; } };
         html! {
             @if let Some(problem) = problem { p.notice.bad role="alert" { "Nothing was changed. " (problem) } }
             p.notice.warn[action.is_dangerous()] { (action.effect()) }
+            @for warning in warnings { p.notice.warn { "Warning: " (text(&warning)) "." } }
             (self.outcomes(&previews, "Ready"))
             @if previews.iter().any(Result::is_ok) {
                 form.card.fields method="post" action="apply" {

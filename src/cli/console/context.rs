@@ -3,8 +3,15 @@
 use claimlock_client::Client;
 use url::form_urlencoded::Serializer;
 
+use super::super::Error;
+use super::super::steps::DatabaseArgs;
+use super::super::steps::claims::Finder;
+use crate::application::Database;
+
 pub(super) struct Console {
     pub(super) client: Client,
+    pub(super) client_without_tenant: Client,
+    pub(super) database: Option<Database>,
     pub(super) endpoint: String,
     /// Empty for all tenants.
     pub(super) tenant: String,
@@ -17,7 +24,7 @@ pub(super) struct Context<'a> {
     pub(super) page: &'a str,
     /// The query of a GET, or the form of a POST.
     pub(super) fields: Vec<(String, String)>,
-    /// These only decide which buttons appear. The server authorizes each action.
+    /// These decide which actions are offered. The server or the database authorizes each one.
     pub(super) roles: Vec<String>,
 }
 
@@ -46,6 +53,14 @@ impl Context<'_> {
             "" => &self.console.tenant,
             tenant => tenant,
         }
+    }
+
+    pub(super) fn database(&self) -> Result<&Database, Error> {
+        (self.console.database.as_ref()).ok_or_else(DatabaseArgs::missing)
+    }
+
+    pub(super) fn finder(&self) -> Finder {
+        Finder::new(&self.console.client_without_tenant, self.tenant())
     }
 
     /// The page on which an action began.

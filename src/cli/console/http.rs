@@ -19,7 +19,7 @@ use subtle::ConstantTimeEq as _;
 
 use super::super::data_loss;
 use super::context::{Console, Context};
-use super::{claim, claims, confirm, locks, overview, view};
+use super::{claim, claims, confirm, locks, overview, step_form, steps, view};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 const HEADERS: [(&str, &str); 4] = [
@@ -96,9 +96,10 @@ impl Site {
             return Err(NOT_FOUND);
         }
         match (&request.method, page) {
-            (&Method::GET, "" | "claims" | "claim" | "locks" | "lock" | "style.css" | "form") => {
-                Ok(page)
-            }
+            (
+                &Method::GET,
+                "" | "claims" | "claim" | "steps" | "locks" | "lock" | "style.css" | "form",
+            ) => Ok(page),
             (&Method::POST, "confirm" | "apply")
                 if header("origin") == Some(&format!("http://{host}")) =>
             {
@@ -187,6 +188,8 @@ async fn render(context: &mut Context<'_>) -> Result<Markup, Failure> {
         "claim" => claim::page(context).await,
         "locks" => locks::list(context).await,
         "lock" => locks::one(context).await,
+        "steps" => Ok(steps::page(context).await),
+        "confirm" | "apply" if context.has(step_form::ACTION) => Ok(step_form::page(context).await),
         "confirm" | "apply" => Ok(confirm::page(context).await),
         _ => Ok(overview::page(context, losses.as_deref()).await),
     };

@@ -1,4 +1,4 @@
-//! The overview: health, uncertain claims and contended locks. Each part fails separately.
+//! The overview: health, steps, uncertain claims and contended locks. Each part fails separately.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ use super::action::Item;
 use super::claims::{is_expiring, lease_end};
 use super::context::{Context, link};
 use super::scan::{self, TIME_LIMIT};
+use super::steps;
 use super::view::{self, utc};
 use crate::domain::data_loss::CACHE;
 
@@ -46,8 +47,9 @@ pub(super) async fn page(context: &Context<'_>, losses: Result<&[DataLoss], &Fai
     };
     let patience: u16 = context.get("patience").parse().unwrap_or(1);
     let limit = (usize::MAX, TIME_LIMIT * patience.into());
-    let (health, claims, locks) = tokio::join!(
+    let (health, (step_tiles, step_notice), claims, locks) = tokio::join!(
         context.console.client.health(),
+        steps::tiles(context),
         scan::collect("", limit, |from| scan::uncertain(context, u8::MAX, from)),
         scan::collect("", limit, |from| scan::locks(context, u8::MAX, from)),
     );
@@ -56,8 +58,10 @@ pub(super) async fn page(context: &Context<'_>, losses: Result<&[DataLoss], &Fai
     let is_ready = health.as_ref().is_some_and(|health| health.serving);
     let version = health.and_then(|health| health.version).unwrap_or_default();
     let body = html! {
+        (step_notice)
         .tiles {
             .card { "Server " (version) strong.good[is_ready].bad[!is_ready] { @if is_ready { "Ready" } @else { "Not ready" } } }
+            (step_tiles)
             a.card href="claims" { "Uncertain claims" (count(&claims, |_| true)) }
             a.card href="claims?expiring=1" { "Expiring within 3 days" (count(&claims, is_expiring)) }
             a.card href="locks" { "Contended locks" (count(&locks, is_contended)) }

@@ -7,6 +7,7 @@ use claimlock_client::internal::proto::ClaimInfo;
 use claimlock_client::{Failure, FailureKind};
 use maud::{DOCTYPE, Markup, html};
 
+use super::super::Error;
 use super::super::claims::state;
 use super::super::connection::hint;
 use super::super::humanize::text;
@@ -14,6 +15,7 @@ use super::super::listing::Page;
 use super::action::{Action, Item};
 use super::context::{Context, link};
 use super::scan::PAGE_SIZE;
+use crate::application::Entry;
 
 pub(super) const REFRESH_SECONDS: u64 = 5;
 
@@ -39,7 +41,7 @@ pub(super) fn layout(
                 header {
                     strong { "Claimlock" }
                     nav aria-label="Sections" {
-                        @for (page, name) in [("", "Overview"), ("claims", "Claims"), ("locks", "Locks")] {
+                        @for (page, name) in [("", "Overview"), ("claims", "Claims"), ("steps", "Steps"), ("locks", "Locks")] {
                             (tab(&format!("./{page}"), name, page.trim_end_matches('s') == section))
                         }
                     }
@@ -83,6 +85,13 @@ pub(super) fn failure_page(context: &Context<'_>, cause: &Failure) -> Markup {
     )
 }
 
+/// A part that needs the application's database, or why it is missing.
+pub(super) fn or_unchecked(part: Result<Markup, Error>) -> Markup {
+    part.unwrap_or_else(|error| {
+        html! { p.notice.warn { strong { "Steps were not checked" } ", so unfinished payments may be missing here: " (text(&error.to_string())) "." } }
+    })
+}
+
 pub(super) fn table(headings: &[&str], rows: &Markup) -> Markup {
     html! { .scroll { table { thead { tr { @for name in headings { th { (name) } } } } tbody { (rows) } } } }
 }
@@ -120,11 +129,15 @@ pub(super) fn pager<T>(context: &Context<'_>, page: &Page<T>, noun: &str) -> Mar
     }
 }
 
-/// "Select all" submits the hidden copies, so it covers exactly what was displayed.
 pub(super) fn checkbox(item: &Item) -> Markup {
+    checkbox_for(&item.encode(), &item.name)
+}
+
+/// "Select all" submits the hidden copies, so it covers exactly what was displayed.
+pub(super) fn checkbox_for(value: &str, name: &str) -> Markup {
     html! {
-        input type="checkbox" name="item" value=(item.encode()) aria-label={ "Select " (item.name) };
-        input type="hidden" name="shown" value=(item.encode());
+        input type="checkbox" name="item" value=(value) aria-label={ "Select " (name) };
+        input type="hidden" name="shown" value=(value);
     }
 }
 
@@ -142,14 +155,19 @@ pub(super) fn origin(context: &Context<'_>) -> Markup {
 
 /// Wraps a table whose rows have checkboxes.
 pub(super) fn selection(context: &Context<'_>, actions: &[Action], table: &Markup) -> Markup {
+    let buttons = html! { @for action in actions { (button(*action)) } };
+    selection_with(context, &buttons, table)
+}
+
+pub(super) fn selection_with(context: &Context<'_>, buttons: &Markup, table: &Markup) -> Markup {
     html! {
         form.card method="post" action="confirm" autocomplete="off" {
             (origin(context))
-            @if !actions.is_empty() {
+            @if !buttons.0.is_empty() {
                 .bar.actions {
                     label.cell { input type="checkbox" name="all"; "Select all on this page" }
                     span.muted { "With the selection:" }
-                    @for action in actions { (button(*action)) }
+                    (buttons)
                 }
             }
             (table)
@@ -169,6 +187,16 @@ pub(super) fn name(page: &str, item: &Item) -> Markup {
         span.name {
             a href=(link(page, &[("tenant", tenant), ("scope", scope), ("name", name)])) { (text(name)) }
             small { (text(tenant)) @if !scope.is_empty() { " / " (text(scope)) } }
+        }
+    }
+}
+
+/// The claim of a step, whose tenant is not stored.
+pub(super) fn step_name(entry: &Entry) -> Markup {
+    html! {
+        span.name {
+            a href=(link("claim", &[("reference", &entry.reference)])) { (text(&entry.key)) }
+            small { (text(&entry.scope)) }
         }
     }
 }

@@ -19,7 +19,7 @@ impl From<TlsError> for BadLedgerUrl {
 
 /// Why no connection could be opened.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::ledger) enum ConnectError {
+pub(crate) enum ConnectError {
     #[error("{}", describe(.0))]
     Driver(Error),
     #[error("{0}")]

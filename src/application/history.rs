@@ -1,0 +1,143 @@
+//! What the database records about one claim.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub(crate) enum State {
+    /// A call that may have been sent, and has no result.
+    Pending,
+    /// A call whose latest try had no effect.
+    Unsent,
+    /// A call with its result.
+    Recorded,
+    /// A use of `once`.
+    Committed,
+    /// A function none of whose steps has a result or is pending.
+    NotBegun,
+    /// A function that has begun, and has no result.
+    Unfinished,
+    /// A function with its result.
+    Ended,
+}
+
+impl State {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Unsent => "unsent",
+            Self::Recorded => "recorded",
+            Self::Committed => "committed",
+            Self::NotBegun => "not-begun",
+            Self::Unfinished => "unfinished",
+            Self::Ended => "ended",
+        }
+    }
+
+    pub(crate) fn kind(self) -> &'static str {
+        match self {
+            Self::Pending | Self::Unsent | Self::Recorded => "call",
+            Self::Committed => "write",
+            Self::NotBegun | Self::Unfinished | Self::Ended => "function",
+        }
+    }
+}
+
+/// A step or a resumable function. Times are in microseconds since the Unix epoch.
+#[derive(Clone, Deserialize)]
+pub(crate) struct Entry {
+    pub(crate) reference: String,
+    /// The claim's identity in hex, which is a hash of its tenant, scope and key.
+    pub(crate) claim: String,
+    pub(crate) scope: String,
+    pub(crate) key: String,
+    pub(crate) name: String,
+    pub(crate) state: State,
+    /// Of the call, or of the function's resumers.
+    pub(crate) tries: u32,
+    pub(crate) result: Option<String>,
+    pub(crate) input: Option<String>,
+    /// The reference of the function that owns the step.
+    pub(crate) function: Option<String>,
+    pub(crate) created_at: i64,
+    /// When a pending try or a function started; otherwise the latest write or replay.
+    pub(crate) at: i64,
+    /// The seconds since `at`.
+    pub(crate) age: u32,
+    /// The seconds until a function is due, unless resumers have given up.
+    pub(crate) due_in: Option<i64>,
+}
+
+/// A row of `claimlock_audit`.
+#[derive(Deserialize)]
+pub(crate) struct AuditRecord {
+    pub(crate) claim: String,
+    pub(crate) reference: String,
+    pub(crate) action: String,
+    pub(crate) role: String,
+    pub(crate) operator: String,
+    pub(crate) reason: String,
+    pub(crate) at: i64,
+}
+
+/// Both lists start with the oldest.
+#[derive(Default)]
+pub(crate) struct History {
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) audit: Vec<AuditRecord>,
+}
+
+impl History {
+    pub(crate) fn get(&self, reference: &str) -> Option<&Entry> {
+        self.entries.iter().find(|e| e.reference == reference)
+    }
+
+    pub(crate) fn first(&self, state: State) -> Option<&Entry> {
+        self.entries.iter().find(|entry| entry.state == state)
+    }
+
+    /// The steps that have a result or are pending.
+    pub(crate) fn begun(&self) -> impl Iterator<Item = &Entry> {
+        let states = [State::Pending, State::Recorded, State::Committed];
+        (self.entries.iter()).filter(move |entry| states.contains(&entry.state))
+    }
+
+    /// Identifies what an operator has seen. A resumer that makes no progress does not change it.
+    pub(crate) fn etag(&self, entry: &Entry) -> String {
+        let version = |e: &Entry| format!("{:?}", (e.created_at, e.state, e.tries, &e.result));
+        let seen = match entry.state {
+            State::NotBegun | State::Unfinished => self.begun().map(version).collect(),
+            _ => version(entry),
+        };
+        let digest = Sha256::digest(format!("{} {} {seen}", entry.reference, entry.created_at));
+        // With a leading hyphen, it would look like a flag.
+        format!("s{}", BASE64_URL_SAFE_NO_PAD.encode(&digest[..12]))
+    }
+
+    /// Whether an operator has recorded the call's result, and no run has replayed it.
+    pub(crate) fn is_correctable(&self, call: &Entry) -> bool {
+        let is_latest = |r: &AuditRecord| r.reference == call.reference && r.at == call.at;
+        call.state == State::Recorded && self.audit.iter().any(is_latest)
+    }
+}
+
+/// An entry with the history of its claim.
+#[derive(Clone)]
+pub(crate) struct Found {
+    pub(crate) entry: Entry,
+    pub(crate) history: Arc<History>,
+}
+
+impl Found {
+    pub(crate) fn etag(&self) -> String {
+        self.history.etag(&self.entry)
+    }
+
+    /// The function that owns the step, unless it has been discarded.
+    pub(crate) fn function(&self) -> Option<&Entry> {
+        self.history.get(self.entry.function.as_deref()?)
+    }
+}

@@ -1,0 +1,52 @@
+//! Checks the applications' databases for unfinished payments, as the server does.
+
+use futures_util::{StreamExt as _, stream};
+
+use super::super::steps::describe::seconds;
+use super::Check;
+use crate::app::steps_database;
+use crate::application::{Error, OVERDUE_SECONDS, SCHEMA_1_LIMITS};
+use crate::config::StepsDatabase;
+
+const CHECK: &str = "steps";
+const CONCURRENCY: usize = 8;
+
+pub(super) async fn run(databases: &[StepsDatabase]) -> Vec<Check> {
+    if databases.is_empty() {
+        // Not a warning, which would fail --strict for deployments that use no steps.
+        let finding = "not checked: if applications use call_once or resumable functions, set \
+                       steps-database-url, or their unfinished payments raise no alert";
+        return vec![Check::ok(CHECK, finding)];
+    }
+    let checks = Vec::from_iter(databases.iter().map(check));
+    stream::iter(checks).buffered(CONCURRENCY).collect().await
+}
+
+async fn check(settings: &StepsDatabase) -> Check {
+    examine(settings).await.unwrap_or_else(|error| {
+        let advice = "check steps-database-url; its role needs SELECT on claimlock_backlog, or on \
+                      claimlock_pending with schema 1";
+        Check::fail(CHECK, format!("{}: {error}", settings.name), advice)
+    })
+}
+
+async fn examine(settings: &StepsDatabase) -> Result<Check, Error> {
+    let database = steps_database(settings)?;
+    let backlog = database.backlog().await?;
+    let oldest = backlog.call_age.max(backlog.function_age);
+    let mut finding = format!(
+        "{}: {} pending calls and {} unfinished functions",
+        database.name, backlog.calls, backlog.functions
+    );
+    if oldest > 0 {
+        finding += &format!(", the oldest for {}", seconds(oldest));
+    }
+    if !database.has_functions().await? {
+        finding += &format!("; {SCHEMA_1_LIMITS}");
+    }
+    let advice = "customers may have paid without getting an order: claimlock steps ls";
+    Ok(match oldest > OVERDUE_SECONDS {
+        true => Check::warn(CHECK, finding, advice),
+        false => Check::ok(CHECK, finding),
+    })
+}
