@@ -295,6 +295,50 @@ groups:
           summary: "No instance can count all uncertain claims"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainunchecked
 
+      # Leaves time for a scheduled `claims reconcile`, which skips claims younger than 15 minutes.
+      - alert: ClaimlockUncertainOverdue
+        expr: max by (job) (claimlock_uncertain_oldest_age_seconds{job="claimlock"}) > 3600
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "An uncertain claim has waited for an operator for over an hour"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainoverdue
+
+      # The next three need --steps-database-url. An instance keeps its last ages after a failed check; they apply only if no instance can check.
+      - alert: ClaimlockCallPending
+        expr: |
+          (
+            max by (job, database) (claimlock_steps_oldest_call_age_seconds{job="claimlock"} and claimlock_steps_check_ok{job="claimlock"} == 1)
+              or max by (job, database) (claimlock_steps_oldest_call_age_seconds{job="claimlock"})
+          ) > 15 * 60
+        labels:
+          severity: critical
+        annotations:
+          summary: "A call in {{ $labels.database }} has had no result for over 15 minutes"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcallpending
+
+      - alert: ClaimlockFunctionUnfinished
+        expr: |
+          (
+            max by (job, database) (claimlock_steps_oldest_function_age_seconds{job="claimlock"} and claimlock_steps_check_ok{job="claimlock"} == 1)
+              or max by (job, database) (claimlock_steps_oldest_function_age_seconds{job="claimlock"})
+          ) > 15 * 60
+        labels:
+          severity: critical
+        annotations:
+          summary: "A resumable function in {{ $labels.database }} has been unfinished for over 15 minutes"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockfunctionunfinished
+
+      - alert: ClaimlockStepsUnchecked
+        expr: max by (job, database) (claimlock_steps_check_ok{job="claimlock"}) == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No instance can check {{ $labels.database }} for unfinished payments"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstepsunchecked
+
       - alert: ClaimlockClaimsMismatch
         expr: sum by (job) (increase(claimlock_claims_total{job="claimlock", outcome="mismatch"}[10m])) > 10
         labels:

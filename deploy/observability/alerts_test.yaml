@@ -888,3 +888,66 @@ tests:
           - {labels: '{alertname="ClaimlockGatewayLeftUncertain"}', value: 1}
           - {labels: '{alertname="ClaimlockGatewayUnprotected", outcome="key-ignored"}', value: 1}
           - {labels: '{alertname="ClaimlockGatewayFailing", outcome="unavailable"}', value: 1}
+
+  - name: an uncertain claim pages after an hour, and steps are silent without their setting
+    interval: 1m
+    input_series:
+      - series: 'claimlock_uncertain_oldest_age_seconds{job="claimlock", instance="a:7421"}'
+        values: '0+60x70'
+    alert_rule_test:
+      - {eval_time: 59m, alertname: ClaimlockUncertainOverdue, exp_alerts: []}
+      - eval_time: 63m
+        alertname: ClaimlockUncertainOverdue
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: critical}
+            exp_annotations:
+              summary: "An uncertain claim has waited for an operator for over an hour"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainoverdue
+      - {eval_time: 63m, alertname: ClaimlockCallPending, exp_alerts: []}
+      - {eval_time: 63m, alertname: ClaimlockFunctionUnfinished, exp_alerts: []}
+      - {eval_time: 63m, alertname: ClaimlockStepsUnchecked, exp_alerts: []}
+
+  # Both instances lose the database after 20 minutes. Only b regains it after 30, and finds nothing unfinished.
+  - name: an outage resolves no alert about steps, and a stale instance keeps none firing
+    interval: 1m
+    input_series:
+      - series: 'claimlock_steps_check_ok{job="claimlock", instance="a:7421", database="shop"}'
+        values: '1x20 0x19'
+      - series: 'claimlock_steps_check_ok{job="claimlock", instance="b:7421", database="shop"}'
+        values: '1x20 0x9 1x9'
+      - series: 'claimlock_steps_oldest_call_age_seconds{job="claimlock", instance="a:7421", database="shop"}'
+        values: '0+60x20 1200x19'
+      - series: 'claimlock_steps_oldest_call_age_seconds{job="claimlock", instance="b:7421", database="shop"}'
+        values: '0+60x20 1200x9 0x9'
+      - series: 'claimlock_steps_oldest_function_age_seconds{job="claimlock", instance="a:7421", database="shop"}'
+        values: '0+60x20 1200x19'
+      - series: 'claimlock_steps_oldest_function_age_seconds{job="claimlock", instance="b:7421", database="shop"}'
+        values: '0+60x20 1200x9 0x9'
+    alert_rule_test:
+      - {eval_time: 14m, alertname: ClaimlockCallPending, exp_alerts: []}
+      - {eval_time: 14m, alertname: ClaimlockFunctionUnfinished, exp_alerts: []}
+      - {eval_time: 24m, alertname: ClaimlockStepsUnchecked, exp_alerts: []}
+      - eval_time: 28m
+        alertname: ClaimlockCallPending
+        exp_alerts:
+          - exp_labels: {job: claimlock, database: shop, severity: critical}
+            exp_annotations:
+              summary: "A call in shop has had no result for over 15 minutes"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcallpending
+      - eval_time: 28m
+        alertname: ClaimlockFunctionUnfinished
+        exp_alerts:
+          - exp_labels: {job: claimlock, database: shop, severity: critical}
+            exp_annotations:
+              summary: "A resumable function in shop has been unfinished for over 15 minutes"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockfunctionunfinished
+      - eval_time: 28m
+        alertname: ClaimlockStepsUnchecked
+        exp_alerts:
+          - exp_labels: {job: claimlock, database: shop, severity: critical}
+            exp_annotations:
+              summary: "No instance can check shop for unfinished payments"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstepsunchecked
+      - {eval_time: 35m, alertname: ClaimlockCallPending, exp_alerts: []}
+      - {eval_time: 35m, alertname: ClaimlockFunctionUnfinished, exp_alerts: []}
+      - {eval_time: 35m, alertname: ClaimlockStepsUnchecked, exp_alerts: []}
