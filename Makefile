@@ -54,7 +54,7 @@ stores := test-redis-7 test-redis-8 test-valkey
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
 export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
 
-test-tools := build redis-server postgresql pgbouncer faketime promtool openssl curl ps cargo-nextest
+test-tools := build redis-server postgresql pgbouncer faketime promtool prometheus openssl curl ps cargo-nextest
 # If one of these cannot be installed, `test` puts it in MISSING_TOOLS and skips what needs it.
 optional-tools := node python go java valkey sqlfluff actionlint
 export MISSING_TOOLS :=

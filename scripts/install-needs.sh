@@ -6,7 +6,7 @@
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
-#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin
+#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus
 # It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
 # An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
 #
@@ -177,6 +177,10 @@ take_out() { # package, path in it
 need_promtool() {
     have promtool && return
     if in_apt promtool; then packages+=(promtool); else take_out prometheus usr/bin/promtool; fi
+}
+
+need_prometheus() {
+    have prometheus || take_out prometheus usr/bin/prometheus
 }
 
 # For the lock benchmarks and the Kubernetes API server.

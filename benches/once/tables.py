@@ -1,6 +1,6 @@
-"""Measures how the size of its tables affects each version of the application schema.
+"""Measures how the size of its tables affects each version of the application schema, and the operator's tools.
 
-clients/python/.venv/bin/python benches/once/tables.py
+CLAIMLOCK_BIN=target/release/claimlock clients/python/.venv/bin/python benches/once/tables.py
 """
 
 import json
@@ -10,10 +10,12 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from hashlib import md5
 from pathlib import Path
 from uuid import uuid4
 
 import psycopg
+from claimlock.testing import find_binary, start_claimlock
 
 EFFECTS = Path(__file__).parents[2] / "tests/effects"
 SUPPORT = runpy.run_path(str(EFFECTS / "database.py"))
@@ -55,6 +57,29 @@ def conflicts(url: str, caller: int) -> int:
     return count
 
 
+def compare_tools(db: psycopg.Connection, url: str, endpoint: str) -> None:
+    """Alternates between two schemas of different sizes, each with 10 pending calls and 50 unfinished functions."""
+    for schema, rows in [("small", 100_000), ("large", 1_000_000)]:
+        db.execute(f"CREATE SCHEMA {schema}; SET search_path = {schema}; {SCHEMAS[2]}")
+        db.execute(SUPPORT["HISTORY"], [rows // 2])
+        db.execute(SUPPORT["DUE"], [50])
+    db.execute("VACUUM ANALYZE")
+
+    def measure(words: list[str], schema: str) -> float:
+        if words == ["poll"]:
+            return milliseconds(db, f"SELECT * FROM {schema}.claimlock_backlog")
+        flags = ["--endpoint", endpoint, "--steps-database-url", f"{url}?search_path={schema}"]
+        start = time.perf_counter()
+        subprocess.run([find_binary(), "steps", *words, *flags], check=True, capture_output=True)
+        return (time.perf_counter() - start) * 1000
+
+    reference = md5(b"charge1").hexdigest()
+    for words in (["poll"], ["ls", "--kind=call"], ["ls", "--kind=function"], ["get", reference]):
+        pairs = [(measure(words, "small"), measure(words, "large")) for _ in range(51)]
+        small, large = map(statistics.median, zip(*pairs, strict=True))
+        print(*words, f"{small:.2f} ms and {large:.2f} ms, ratio {large / small:.2f}")
+
+
 POSTGRES = [str(EFFECTS / "postgres.sh"), "--autovacuum=off"]
 with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as postgres:
     assert postgres.stdout is not None
@@ -79,3 +104,5 @@ with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, t
                 db.execute(schema)
                 failed = sum(threads.map(partial(conflicts, url), range(CALLERS)))
                 print(f"{rows} rows, schema {version}: {failed} of {CALLERS * STEPS_EACH} steps get 40001")
+        with start_claimlock() as server:
+            compare_tools(db, url, server.endpoint)

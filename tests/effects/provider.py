@@ -39,6 +39,10 @@ class Provider(ThreadingHTTPServer):
         # A resumer's PROVIDER_URL ends in /resumer.
         self.charged_by_resumers = []
         self.visits = defaultdict(list)
+        # The latest reference that each key has sent, even if its call failed.
+        self.references = {}
+        # The paths that always fail.
+        self.unavailable = set()
         self._faults = {}
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -57,6 +61,10 @@ class Provider(ThreadingHTTPServer):
 
     def respond(self, path, key, reference=""):
         sender, _, path = path.rpartition("/")
+        if path in ("charge", "mail"):
+            self.references[key] = reference
+        if path in self.unavailable:
+            return 503, {}
         if status := self._visit(key, {"charge": "sending", "mail": "mailing"}.get(path, path)):
             return status, {}
         if path == "charge":

@@ -72,6 +72,7 @@ class Worker:
 class Shop(ExitStack):
     def start(self, database_url, directory):
         self.database_url, self._directory = database_url, directory
+        self.redis_url = f"unix://{directory}/redis.sock"
         self.connect()
         self.provider = self.enter_context(Provider())
         self.callback(self.provider.shutdown)
@@ -98,8 +99,7 @@ class Shop(ExitStack):
         until(lambda: self.cli("claims", "ls").returncode == 0)
 
     def start_server(self, *flags):
-        url = f"unix://{self._directory}/redis.sock"
-        return self.enter_context(start_claimlock(flags=["--redis-url", url, *flags]))
+        return self.enter_context(start_claimlock(flags=["--redis-url", self.redis_url, *flags]))
 
     def start_worker(self, language, command=None, **variables):
         defaults = {

@@ -64,10 +64,10 @@ def test_upgrade_keeps_readers_and_warns(create, step):
 def test_cost_does_not_grow_with_the_table(create):
     """Counts pages, which unlike time do not depend on the machine."""
 
-    def pages(db):
+    def pages(db, view="claimlock_pending"):
         plans = [
             db.value(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {query}")[0]["Plan"]
-            for query in ["SELECT * FROM claimlock_pending", "SELECT claimlock_sweep(batch => 20)"] * 2
+            for query in [f"SELECT * FROM {view}", "SELECT claimlock_sweep(batch => 20)"] * 2
         ]
         # The first two fill the session's caches.
         return [plan["Shared Hit Blocks"] + plan["Shared Read Blocks"] for plan in plans[2:]]
@@ -79,7 +79,7 @@ def test_cost_does_not_grow_with_the_table(create):
         db.execute("ANALYZE")
         control = pages(db)[0]
         db.execute(SCHEMA)
-        costs.append([control, *pages(db)])
+        costs.append([control, *pages(db), pages(db, "claimlock_backlog")[0]])
     control, *ratios = (large / small for small, large in zip(*costs, strict=True))
     assert max(ratios) <= 1.5 < control, costs
 

@@ -42,9 +42,8 @@ def test_checkout(shop, key, monkeypatch):
         # The bank's response is lost, and its search does not show the charge at first.
         with pytest.raises(InFlight):
             exec(request, names)
-        shop.db.execute("UPDATE claimlock_resumables SET created_at = now() - interval '1 hour'")
         for _ in range(2):
-            assert len(shop.column(*blocks(CHECKOUT, "sql"))) == 1
+            assert "1 unfinished" in shop.cli("steps", "ls", "--steps-database-url", shop.database_url).stderr
             shop.make_due("order-1001")
             exec(resume, names)
         [order] = shop.orders(key)

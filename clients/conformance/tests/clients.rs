@@ -205,6 +205,9 @@ fn checkout() -> Vec<Trial> {
         pytest("python", "rolling_deployment", ""),
         pytest("python", "hosting", ""),
         pytest("python", "manual", ""),
+        pytest("python", "tools", ""),
+        pytest("python", "exports", ""),
+        pytest("python", "incident", ""),
         pytest("languages", "takeover", ""),
         pytest("languages", "kills", "resumed"),
     ];

@@ -69,7 +69,8 @@ const WITHOUT_DEFAULT: &str = "redis-url redis-url-file redis-user redis-passwor
 
 /// The settings that enable a protection.
 const PROTECTIONS: &str = "lock-quorum-url lock-quorum-url-file tls-cert-file tls-key-file \
-    tls-client-ca-file credentials-file sealing-keys-file";
+    tls-client-ca-file credentials-file sealing-keys-file steps-database-url \
+    steps-database-url-file";
 
 const SOURCES: [&str; 3] = ["flag", "environment", "file"];
 const LEDGER_URL: &str = "postgres://user@localhost/claims";

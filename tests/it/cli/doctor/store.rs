@@ -16,7 +16,7 @@ async fn healthy() {
     let report = diagnose(&sh, &url).await;
     report.assert_faults(&[]);
     let names = "store,version,role,persistence,eviction,memory,clock,rights,writes,scripts,\
-                 service,health,service version,uncertain claims,data loss";
+                 service,health,service version,uncertain claims,data loss,steps";
     assert_eq!(report.names().join(","), names);
     assert_eq!(f.redis.dump().await, before);
 
