@@ -125,7 +125,7 @@ async fn attempt(
     };
     let entry = &found.entry;
     if found.etag() != change.etag {
-        let state = entry.state.name();
+        let state = entry.state_name();
         let why = format!("it has changed since it was read, and is now {state}");
         return Ok(Outcome::Changed(why));
     }
@@ -174,6 +174,10 @@ fn refusal(request: &Request, Found { entry, history }: &Found) -> Option<String
         (Record | AllowRetry, Unfinished) => {
             "this is a function's reference, which the provider has never seen; steps get shows \
              those of its calls"
+        }
+        (Resume | End, Pending | Unsent | Recorded) => {
+            "this call has no function; if it is pending and was refunded, record a result that \
+             your code treats as declined"
         }
         (action, state) => {
             let (action, kind, state) = (action.name(), state.kind(), state.name());

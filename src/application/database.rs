@@ -52,6 +52,10 @@ impl From<tokio_postgres::Error> for Error {
 fn reworded(message: impl ToString) -> String {
     let message = message.to_string();
     let message = message.replace("ledger-url", "steps-database-url");
+    let message = message.replace(
+        "password missing",
+        "password missing; check the URL and its password_file",
+    );
     message.replace("the ledger needs", "Claimlock needs")
 }
 

@@ -69,6 +69,19 @@ pub(crate) struct Entry {
     pub(crate) age: u32,
     /// The seconds until a function is due, unless resumers have given up.
     pub(crate) due_in: Option<i64>,
+    /// Whether an operator has ended the function.
+    #[serde(default)]
+    pub(super) was_stopped: bool,
+}
+
+impl Entry {
+    /// A function that has returned is `finished`, which unlike `ended` usually means an order.
+    pub(crate) fn state_name(&self) -> &'static str {
+        match self.state {
+            State::Ended if !self.was_stopped => "finished",
+            state => state.name(),
+        }
+    }
 }
 
 /// A row of `claimlock_audit`.

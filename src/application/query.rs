@@ -17,7 +17,7 @@ const BATCH: usize = 250;
 /// `to_json` reads a column that schema 1 lacks.
 const STEPS: &str = "
     SELECT id AS reference, claim, scope, key, tries, result, to_json(e)->>'resumable' AS function,
-      regexp_replace(name, '^resumable:', '') AS name,
+      regexp_replace(name, '^resumable:', '') AS name, used_by = 'operator' AS was_stopped,
       CASE WHEN tries = 0 AND starts_with(name, 'resumable:') THEN 'Ended' WHEN tries = 0 THEN 'Committed'
         WHEN result IS NOT NULL THEN 'Recorded' WHEN unsent THEN 'Unsent' ELSE 'Pending' END AS state,
       (extract(epoch FROM created_at) * 1e6)::bigint AS created_at, (extract(epoch FROM at) * 1e6)::bigint AS at,
@@ -43,8 +43,8 @@ const CLAIMS_OF_FUNCTIONS: &str = "
     SELECT claim FROM claimlock_resumables WHERE id = ANY (string_to_array($1, ','))
     UNION SELECT claim FROM claimlock_audit WHERE id = ANY (string_to_array($1, ','))";
 
-const UNSENT: &str = "
-    SELECT id FROM claimlock_effects WHERE id = ANY (string_to_array($1, ',')) AND tries > 0 AND unsent";
+const RULED_OUT: &str = "
+    SELECT id FROM claimlock_effects WHERE id = ANY (string_to_array($1, ',')) AND tries > 0 AND (unsent OR tries > 1)";
 
 const EXAMPLES: &str = "
     SELECT result, types IS NOT NULL AS has_types FROM (SELECT * FROM claimlock_effects ORDER BY at DESC LIMIT 50000) AS e
@@ -85,13 +85,13 @@ impl Database {
             .await
     }
 
-    /// Those of the references whose calls are marked as unsent.
-    pub(crate) async fn unsent(&self, references: &[String]) -> Result<Vec<String>, Error> {
-        let mut unsent = Vec::new();
+    /// Those of the references whose calls have a try that was taken to have had no effect.
+    pub(crate) async fn ruled_out(&self, references: &[String]) -> Result<Vec<String>, Error> {
+        let mut found = Vec::new();
         for batch in references.chunks(10 * BATCH) {
-            unsent.extend(self.column(UNSENT, &batch.join(",")).await?);
+            found.extend(self.column(RULED_OUT, &batch.join(",")).await?);
         }
-        Ok(unsent)
+        Ok(found)
     }
 
     async fn column(&self, query: &str, parameter: &str) -> Result<Vec<String>, Error> {
@@ -168,7 +168,10 @@ impl Transaction<'_> {
         }
         entries.sort_by_key(|entry| (entry.created_at, entry.reference.clone()));
         let mut histories = HashMap::<String, History>::new();
-        for entry in entries {
+        for mut entry in entries {
+            // A replay overwrites `used_by`.
+            let stops = |r: &AuditRecord| r.reference == entry.reference && r.action == "end";
+            entry.was_stopped |= audit.iter().any(stops);
             let history = histories.entry(entry.claim.clone()).or_default();
             history.entries.push(entry);
         }

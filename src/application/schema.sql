@@ -460,8 +460,8 @@ BEGIN
     DELETE FROM claimlock_resumables WHERE id = f.id;
     RETURN claimlock_replay(s, claimlock_existing(s, false, true));
   ELSIF f.steps <> '{}' AND NOT claimlock_has_begun(f) THEN
-    -- Its call was never sent, so a new try gets the whole schedule.
-    UPDATE claimlock_resumables SET tries = 0, due_at = claimlock_after((f.step->'delay_ms')::float8),
+    -- Its call was never sent, so a new try gets the whole schedule, and does not raise an alert at once.
+    UPDATE claimlock_resumables SET tries = 0, created_at = clock_timestamp(), due_at = claimlock_after((f.step->'delay_ms')::float8),
       give_up_at = claimlock_after((f.step->'give_up_ms')::float8)
     WHERE id = f.id;
   ELSIF f.steps <> '{}' THEN

@@ -196,7 +196,7 @@ impl Doctor {
                 quorum::run(&loaded.settings, MIN_TIMEOUT),
                 ledger::run(&loaded.settings, MIN_TIMEOUT),
                 check_server,
-                steps::run(&loaded.settings.steps_databases),
+                steps::run(&loaded),
             )
         };
         let (store_checks, quorum_checks, ledger_checks, (server_checks, losses), step_checks) =

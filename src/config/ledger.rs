@@ -225,11 +225,8 @@ impl LedgerUrl {
         Ok(())
     }
 
-    /// The database's name, unless an unencoded password may have become part of it.
     pub(super) fn database(&self) -> Option<&str> {
-        self.parameters
-            .get("dbname")
-            .filter(|name| !name.contains('@'))
+        self.parameters.get("dbname")
     }
 
     /// The connection string as written, with its password.

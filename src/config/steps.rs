@@ -61,6 +61,15 @@ impl StepsDatabase {
         let text = format!("{base}?{}", pairs.join("&"));
         let mut url = LedgerUrl::parse(text.trim_end_matches('?'))?;
         url.apply_defaults(&IGNORED_VARIABLES)?;
+        // After a mistyped separator, the password is part of another value.
+        if search_path.as_ref().is_some_and(|path| path.contains('=')) {
+            return Err("search_path contains =; separate parameters with &".to_owned());
+        }
+        if url.database().is_some_and(|name| name.contains(['=', '@'])) {
+            let problem =
+                "the database name contains = or @; start parameters with ?, and encode @ as %40";
+            return Err(problem.to_owned());
+        }
         let name = name.or(url.database()).unwrap_or("default");
         Ok(Self {
             name: name.replace(|c| !is_name_character(c), "_"),
@@ -144,7 +153,12 @@ mod tests {
     fn lists_keep_their_hosts_and_hide_their_passwords() {
         for (text, expected) in [
             ("postgres://u:se,cret@h/d", "d=postgres://u:***@h/d"),
-            ("postgres://u:se@c/cret@h/d", "default=postgres://u:***@h/d"),
+            ("postgres://u:se@c/cret@h/d", "URL 1: the database name"),
+            ("postgres://h/d&password=secret", "URL 1: the database name"),
+            (
+                "postgres://h/d?search_path=a;password=secret",
+                "URL 1: search_path",
+            ),
             (
                 "postgres://a,b/d,eu=postgres://c/d?search_path=x,y&sslmode=require",
                 "d=postgres://a,b/d,eu=postgres://c/d?sslmode=require&search_path=x,y",

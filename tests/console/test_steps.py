@@ -62,7 +62,7 @@ def test_incident():
         page.get_by_role("link", name="Interrupted claims").click()
         see("These take-over claims", "interrupted")
         expect(page.get_by_text("charge pending")).to_have_count(50)
-        for console, warning in [(unaware, "do not create its order by hand"), (home, "function checkout has ended")]:
+        for console, warning in [(unaware, "do not create its order by hand"), (home, "checkout has finished")]:
             page.goto(console + "claim?tenant=default&scope=anna&name=killed-0")
             click("Complete")
             see(warning, "complete")

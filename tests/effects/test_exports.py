@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from incident import Terminal, block, create_database
+from incident import MANUAL, Terminal, block, create_database
 
 # The header, the rows of a payment, and those that each kind of reversal adds. R is the reference, and P the ID.
 LAYOUTS = {
@@ -69,6 +69,7 @@ def test_reversals(shop, references, tmp_path, provider):
     assert "not a claim" in terminal.run("claimlock claims resolve --from calls.jsonl --complete --reason r -y", 2)
     has_other_rows = provider in ("adyen", "paypal")
     dry_run = terminal.run("claimlock steps record --from calls.jsonl --reason r --dry-run")
+    assert "1 would-apply (1 with a warning" in dry_run
     assert ("not taken as reversals" in dry_run) == has_other_rows
 
     # Without --reversed, the claims' plan is as in 0.4.0.
@@ -96,3 +97,23 @@ def test_calls_that_are_no_longer_pending(shop, worker, references, tmp_path):
     assert "marked as unsent" in terminal.follow("record --from")
     worker.resume()
     assert shop.counts("late") == (1, 1)
+
+
+def test_a_wrong_confirmation_is_found_later(shop, worker, references, tmp_path):
+    terminal = Terminal(shop, tmp_path)
+    shop.provider.fail("twice", "charged", 504)
+    worker.post("twice", runs=1)
+    terminal.run(f"claimlock steps allow-retry {shop.provider.references['twice']} --force --yes --reason mistake")
+    assert worker.retry("twice", runs=1).status_code == 201
+    rows = (f"{charge['id']},{charge['reference']},charge" for charge in shop.provider.charges["twice"])
+    terminal.write("export.csv", "ID,Reference,Type", *rows)
+    assert "1 paid-twice" in terminal.follow("claims match")
+
+
+def test_a_failed_match_keeps_the_export_and_no_plan(shop, tmp_path):
+    terminal = Terminal(shop, tmp_path)
+    terminal.write("export.csv", "ID,Reference,Type")
+    terminal.write("calls.jsonl", "{}")
+    terminal.follow("claims match", code=2)
+    assert "not a plan" in terminal.run(block(MANUAL, "claims match").replace("calls.jsonl", "./export.csv"), 2)
+    assert terminal.run("cat export.csv calls.jsonl") == "ID,Reference,Type\n"

@@ -23,7 +23,7 @@ def test_incident(postgres):
         terminal.follow("> pending.jsonl")
         terminal.write("uncharged.txt", *incident.uncharged_references())
         assert "25 applied" in terminal.follow("--only")
-        assert "25 changed" in terminal.follow("--only", code=82)
+        assert "25 stale" in terminal.follow("--only", code=82)
         incident.assert_only_the_late_charge_remains()
 
         assert "1 paid" in record_from_export(incident.charges())

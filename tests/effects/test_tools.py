@@ -61,6 +61,7 @@ def test_record_and_correct(shop, worker, terminal, change, interrupt, key):
     change(f"record {reference} {PAID} --overwrite")
 
     assert worker.resume() == {"finished": 1, "failed": 0}
+    assert "already finished: charge recorded, order committed" in change(f"end {reference} --result 0", 82)
     for words in (f"record {reference} --result 8", f"allow-retry {reference} --force"):
         assert "may have acted" in change(words + " --overwrite", 82)
     assert (worker.retry(key, WITH_RECEIPT, runs=1).json()[0]["id"], shop.counts(key)) == ("ch_1", (1, 1))
@@ -99,7 +100,11 @@ def test_a_confirmation_covers_only_the_try_that_was_read(shop, terminal, change
     assert "less than 15 minutes" in change(f"allow-retry {reference}", 82)
     terminal.run("claimlock steps ls --kind call -o json > pending.jsonl")
     change("allow-retry --from pending.jsonl --force")
+    shop.db.execute(TWENTY_MINUTES_PASS)
     interrupt("charged")
+    assert terminal.json("claimlock steps ls --min-age 15m -o json") == []
+    terminal.run(f"claimlock steps ls --kind call -o json > newer.jsonl; echo {reference} > uncharged.txt")
+    assert "about try 2" in change("allow-retry --from newer.jsonl --only uncharged.txt --force", 82)
     assert "has changed" in change("allow-retry --from pending.jsonl --force", 82)
     assert "at try 2" in change(f"allow-retry {reference} --force", 82)
     assert (shop.is_pending(key), shop.counts(key)) == (True, (1, 0))
@@ -137,7 +142,7 @@ def test_recording_after_the_end_creates_no_order(shop, worker, change, interrup
     reference = interrupt()
     assert "keeps alerting" in change(f"end {reference} --result null")
     assert "refund it" in change(f"record {reference} {PAID}")
-    assert "state ended" in change(f"resume {reference}", 82)
+    assert "already ended: charge recorded" in change(f"resume {reference}", 82)
     shop.resume(worker, key)
     assert shop.counts(key) == (1, 0)
 
@@ -181,9 +186,11 @@ def test_bare_steps(shop, worker, terminal, change, interrupt, key):
     interrupt("recorded", "resumed")
     shop.resume(worker, "resumed")
     assert worker.retry("completed", CHECKOUT).status_code == 201
+    shop.db.execute(TWENTY_MINUTES_PASS)
     assert "another user is a new payment" in change(f"record {reference} {PAID}")
     assert terminal.json("claimlock steps ls -o json") == []
-    assert [each["key"] for each in terminal.json("claimlock steps ls --kind interrupted -o json")] == [key, "no-order"]
+    interrupted = terminal.json("claimlock steps ls --kind interrupted --min-age 15m -o json")
+    assert [each["key"] for each in interrupted] == [key, "no-order"]
 
 
 def test_advice_and_lookup_after_the_claim_is_gone(shop, terminal, interrupt, key):
@@ -193,6 +200,7 @@ def test_advice_and_lookup_after_the_claim_is_gone(shop, terminal, interrupt, ke
     for command, expected in [
         (f"{WITHOUT_DATABASE} {resolve} --complete", "steps were not checked"),
         (f"{resolve} --complete --steps-database-url {login(shop.database_url, 'monitor')}", "steps were not checked"),
+        (f"{resolve} --complete --steps-database-url a={shop.database_url},b={shop.database_url}", "has 2 URLs"),
         (f"{resolve} --complete", "function checkout is unfinished"),
         (f"{resolve} --forget", "gateway's upstream"),
     ]:
@@ -218,9 +226,9 @@ def test_stored_text_stays_text(shop, terminal, interrupt):
 
 
 def test_doctor_needs_only_counts(shop, terminal, interrupt):
-    def doctor(prefix):
+    def doctor(prefix, name="steps"):
         command = f"({prefix} claimlock doctor --redis-url {shop.redis_url} -o json || true)"
-        [check] = [check for check in terminal.json(command)[0]["checks"] if check["check"] == "steps"]
+        [check] = [check for check in terminal.json(command)[0]["checks"] if check["check"] == name]
         return f"{check['level']} {check['finding']}"
 
     interrupt()
@@ -231,6 +239,9 @@ def test_doctor_needs_only_counts(shop, terminal, interrupt):
     assert doctor(setting).startswith("warn shop: 1 pending")
     assert doctor(setting + "_missing").startswith("fail shop:")
     assert doctor(WITHOUT_DATABASE).startswith("ok not checked")
+    assert doctor(setting, "step alerts").startswith("ok not checked")
+    terminal.write("config.toml", "[client]", f'steps-database-url = "{monitor}"')
+    assert doctor(WITHOUT_DATABASE + " CLAIMLOCK_CONFIG=config.toml", "step alerts").startswith("warn")
     with Connection.connect(monitor, autocommit=True) as db:
         for relation in ("effects", "resumables", "pending", "unfinished", "audit"):
             with fails("42501"):

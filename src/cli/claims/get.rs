@@ -78,7 +78,7 @@ impl Get {
             Format::Table => output::write(claim.describe(self.call.ids(&claim.info)).as_bytes())?,
         }
         if self.output.format == Format::Table
-            && let Some(database) = self.database.optional()?
+            && let Some(database) = self.database.if_usable()
         {
             match database.history(identity(&claim.info)).await {
                 Ok(Some(history)) => output::write(format!("\n{}", timeline(&history)).as_bytes())?,

@@ -1,7 +1,7 @@
 //! `claimlock claims match`.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use claimlock_client::internal::proto::ClaimInfo;
@@ -110,6 +110,17 @@ pub(super) struct Match {
 
 impl Match {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
+        if let Some(path) = &self.steps_plan {
+            // Reading a pipe, such as /dev/stdout, would block.
+            let earlier = path.is_file().then(|| fs::read(path).unwrap_or_default());
+            if earlier.is_some_and(|text| !text.is_empty() && !text.starts_with(b"{")) {
+                return Err(usage(
+                    "--steps-plan would overwrite a file that is not a plan",
+                ));
+            }
+            // If this run fails, the earlier plan may have payments that were refunded since.
+            write(path, "")?;
+        }
         let invalid = |why| usage(format!("cannot use the export: {why}"));
         let mut columns = vec![&*self.column];
         let conditions = self.paid.iter().chain(&self.reversed);
@@ -119,11 +130,11 @@ impl Match {
         let conditions = Conditions::new(&self.paid, &self.reversed, &export).map_err(invalid)?;
         warn_of_rounded_ids(&export, column);
 
-        let database = self.database.optional()?;
+        let database = match self.steps_plan {
+            Some(_) => self.database.optional()?,
+            None => self.database.if_usable(),
+        };
         if let Some((path, template)) = self.steps_plan.as_ref().zip(self.result.as_ref()) {
-            if matches!(&self.file, Input::File(export) if export == path) {
-                return Err(usage("--steps-plan would overwrite the export"));
-            }
             let template = Template::parse(template, &export);
             let plan = StepsPlan {
                 database: database.as_ref().ok_or_else(DatabaseArgs::missing)?,
@@ -132,8 +143,7 @@ impl Match {
                 name: self.call.call.as_deref().unwrap_or_default(),
                 only_tenant: explicit_tenant(matches).filter(|_| !self.selection.all_tenants),
             };
-            let (plan, file) = (plan.build(&export.rows, column).await?, path.clone());
-            fs::write(path, plan).map_err(|source| Error::File { file, source })?;
+            write(path, &plan.build(&export.rows, column).await?)?;
         } else {
             note("steps were not checked: for the pending calls of call_once, add --steps-plan");
         }
@@ -204,6 +214,11 @@ impl Match {
             .collect();
         line
     }
+}
+
+fn write(path: &Path, plan: &str) -> Result<(), Error> {
+    let file = path.to_owned();
+    fs::write(path, plan).map_err(|source| Error::File { file, source })
 }
 
 fn warn_of_rounded_ids(export: &Export, column: usize) {

@@ -130,7 +130,7 @@ impl Reconcile {
         let (claims, near_misses) = self.selection.list(&client).await?;
         note_near_misses(near_misses);
         let names = Vec::from_iter(claims.iter().map(|claim| claim.info.clone()));
-        advice::warn(self.database.optional()?.as_ref(), &names, true).await;
+        advice::warn(self.database.if_usable().as_ref(), &names, true).await;
         let reconcile = async |claim: &Claim| self.reconcile(&client, claim).await;
         let (jobs, format) = (self.jobs.get(), self.output.format);
         let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;

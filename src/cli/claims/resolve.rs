@@ -186,7 +186,7 @@ impl Resolve {
             bulk::note_other_tenant(&changes, &self.connection.tenant(matches)?);
             let client = self.connection.client(matches)?;
             self.warn(changes.iter().map(|c| c.claim.info.clone()).collect())
-                .await?;
+                .await;
             let confirm = (!self.dry_run).then_some(&self.confirm);
             return bulk::run(&client, &changes, confirm, self.output.format).await;
         }
@@ -203,7 +203,7 @@ impl Resolve {
             .await?;
         let refusal = self.refusal(&before);
         if refusal.is_none() {
-            self.warn(vec![before.info.clone()]).await?;
+            self.warn(vec![before.info.clone()]).await;
         }
         if !is_pinned {
             if let Some(why) = refusal {
@@ -257,15 +257,14 @@ impl Resolve {
     }
 
     /// Says what completing or forgetting does not stop.
-    async fn warn(&self, claims: Vec<ClaimInfo>) -> Result<(), Error> {
+    async fn warn(&self, claims: Vec<ClaimInfo>) {
         if self.action.complete || self.action.forget {
-            let database = self.database.optional()?;
+            let database = self.database.if_usable();
             advice::warn(database.as_ref(), &claims, self.action.complete).await;
         }
         if self.action.forget && !claims.is_empty() {
             note(format_args!("warning: {}", advice::MAY_BE_RUNNING));
         }
-        Ok(())
     }
 
     fn resolution(&self) -> Result<Resolution, Error> {

@@ -47,6 +47,9 @@ impl StepsPlan<'_> {
             let rows = by_reference.remove(&call.reference).unwrap_or_default();
             let (result, paid) = self.conditions.classify(&rows);
             let is_expected = match call.state {
+                State::Recorded if found.history.first(State::Unfinished).is_none() => {
+                    result != "paid-twice"
+                }
                 State::Recorded => ![REVERSED, "paid-twice"].contains(&result),
                 State::Unsent => !rows.iter().any(|row| self.conditions.is_paid(row)),
                 _ => false,
@@ -74,11 +77,11 @@ impl StepsPlan<'_> {
         Ok(plan)
     }
 
-    /// The pending calls; those marked as unsent, which the provider may have reported since; and
+    /// The pending calls; those with a ruled-out try, which the provider may now report; and
     /// those of unfinished functions, which would create an order despite a refund.
     async fn candidates(&self, exported: &[String]) -> Result<Vec<Found>, Error> {
         let database = self.database;
-        let mut references = BTreeSet::from_iter(database.unsent(exported).await?);
+        let mut references = BTreeSet::from_iter(database.ruled_out(exported).await?);
         references.extend(database.list(State::Pending, Duration::ZERO).await?);
         let functions = database.list(State::Unfinished, Duration::ZERO).await?;
         for Found { history, .. } in database.find(&functions).await? {
@@ -128,7 +131,7 @@ impl StepsPlan<'_> {
         summary.explain(
             REVERSED,
             "warning: the function of a reversed call can still create its order; stop it with \
-             claimlock steps end REFERENCE",
+             claimlock steps end REFERENCE. Then record a result that your code treats as declined",
         );
     }
 }

@@ -134,7 +134,7 @@ impl<'a> Form<'a> {
                         Some(found) => {
                             @let entry = &found.entry;
                             td { (view::step_name(entry)) }
-                            td { (text(&entry.name)) ", " (entry.state.name()) " for " (seconds(entry.age)) "; " (text(&status(found))) small { (text(&entry.reference)) }
+                            td { (text(&entry.name)) ", " (entry.state_name()) " for " (seconds(entry.age)) "; " (text(&status(found))) small { (text(&entry.reference)) }
                                 @if let Some(result) = &entry.result { small { "Current result: " (text(result)) } }
                             }
                         },
@@ -174,6 +174,7 @@ impl<'a> Form<'a> {
         let (context, action) = (self.context, self.action);
         let is_dry_run = context.page != "apply";
         let mut operation = Operation::new(self.database, context.finder(), request);
+        operation.follows_list = self.changes.len() > 1;
         let (mut reports, mut failure) = (Vec::new(), None);
         for change in &self.changes {
             match operation.apply(change, is_dry_run).await {

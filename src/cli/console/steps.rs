@@ -12,10 +12,13 @@ use super::super::steps::describe::{WHY_UNKNOWN, progress, seconds, status};
 use super::super::steps::parse_reference;
 use super::action::Item;
 use super::context::{Context, link};
-use super::scan::{self, PAGE_SIZE, TIME_LIMIT};
+use super::scan::{self, TIME_LIMIT};
 use super::step_form::{self, MAX_ITEMS};
 use super::{claims, view};
 use crate::application::{Database, Found, OVERDUE_SECONDS, SCHEMA_1_LIMITS, State};
+
+/// For one page. Most interrupted claims may turn out to have a finished function, or no steps.
+const SCANNED_CLAIMS: usize = 1000;
 
 const TABS: [(&str, &str); 3] = [
     ("", "Pending calls"),
@@ -129,7 +132,7 @@ fn table(context: &Context<'_>, found: &[Found]) -> Markup {
                     (view::step_name(entry))
                 } }
                 td { (text(&entry.name)) small { (text(&entry.reference)) } }
-                td { span class={ "badge " (entry.state.name()) } { (entry.state.name()) } }
+                td { span class={ "badge " (entry.state_name()) } { (entry.state_name()) } }
                 td { (seconds(entry.age)) }
                 td { (entry.tries) }
                 td { (text(&status(found))) }
@@ -146,7 +149,7 @@ async fn interrupted(context: &Context<'_>, database: &Database) -> Result<Marku
         page.items.retain(|claim| is_interrupted(&claim.info));
         Ok(page)
     };
-    let page = scan::collect(context.get("from"), (PAGE_SIZE.into(), TIME_LIMIT), read).await?;
+    let page = scan::collect(context.get("from"), (SCANNED_CLAIMS, TIME_LIMIT), read).await?;
     let claims = page.items.into_iter().map(|claim| claim.info).collect();
     let page = super::super::listing::Page {
         items: with_steps(database, claims).await?,

@@ -6,12 +6,14 @@ use super::super::steps::describe::seconds;
 use super::Check;
 use crate::app::steps_database;
 use crate::application::{Error, OVERDUE_SECONDS, SCHEMA_1_LIMITS};
-use crate::config::StepsDatabase;
+use crate::config::{LoadedConfig, Origin, StepsDatabase};
 
 const CHECK: &str = "steps";
+const ALERTS: &str = "step alerts";
 const CONCURRENCY: usize = 8;
 
-pub(super) async fn run(databases: &[StepsDatabase]) -> Vec<Check> {
+pub(super) async fn run(loaded: &LoadedConfig) -> Vec<Check> {
+    let databases = &loaded.settings.steps_databases;
     if databases.is_empty() {
         // Not a warning, which would fail --strict for deployments that use no steps.
         let finding = "not checked: if applications use call_once or resumable functions, set \
@@ -19,7 +21,24 @@ pub(super) async fn run(databases: &[StepsDatabase]) -> Vec<Check> {
         return vec![Check::ok(CHECK, finding)];
     }
     let checks = Vec::from_iter(databases.iter().map(check));
-    stream::iter(checks).buffered(CONCURRENCY).collect().await
+    let mut checks: Vec<_> = stream::iter(checks).buffered(CONCURRENCY).collect().await;
+    let setting = loaded
+        .in_force
+        .iter()
+        .find(|s| s.name == "steps-database-url");
+    checks.extend(match setting.map(|setting| &setting.origin) {
+        Some(Origin::File(_)) => None,
+        Some(Origin::Flag | Origin::Environment) => Some(Check::ok(
+            ALERTS,
+            "not checked: this URL is from a flag or variable, and the servers need it too",
+        )),
+        _ => Some(Check::warn(
+            ALERTS,
+            "steps-database-url is only in the [client] table, which servers ignore",
+            "set it for the servers, or unfinished payments raise no alert",
+        )),
+    });
+    checks
 }
 
 async fn check(settings: &StepsDatabase) -> Check {

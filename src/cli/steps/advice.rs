@@ -31,7 +31,7 @@ pub(in crate::cli) async fn warnings(
         )]
     };
     let Some(database) = database else {
-        return unchecked("--steps-database-url is not set");
+        return unchecked("that needs one --steps-database-url");
     };
     if claims.iter().any(|claim| claim.tenant.is_empty()) {
         return unchecked("a line has no tenant");
@@ -66,8 +66,8 @@ pub(in crate::cli) fn about(history: &History) -> String {
              (claimlock steps end {reference})"
         )
     } else if let Some(function) = history.first(State::Ended) {
-        let name = &function.name;
-        format!("function {name} has ended; do not repeat its steps by hand")
+        let (name, state) = (&function.name, function.state_name());
+        format!("function {name} has {state}; do not repeat its steps by hand")
     } else {
         "only a retry with the same key and user runs any remaining steps, and not while the \
          claim is completed; it would repeat a step that was done by hand"

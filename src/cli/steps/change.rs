@@ -15,10 +15,10 @@ use super::super::output::{self, Format, TableOutput, note};
 use super::super::{Error, exit};
 use super::bulk::{self, Planned};
 use super::claims::Finder;
-use super::describe::{json_line, timeline};
-use super::operation::{self, Operation};
+use super::describe::{json_line, progress, timeline};
+use super::operation::{self, Operation, Report};
 use super::{DatabaseArgs, find_one, parse_reference};
-use crate::application::{Action, Change, Database, Request};
+use crate::application::{Action, Change, Database, Request, State};
 
 macro_rules! help {
     ($text:literal) => {
@@ -148,25 +148,27 @@ impl ChangeArgs {
         let finder = Finder::new(&client, &self.connection.tenant(matches)?);
         let mut operation = Operation::new(&database, finder, request);
         operation.only_tenant = explicit_tenant(matches);
+        operation.follows_list = self.only.is_some();
         if asks && total > 0 {
             plan = confirm(&mut operation, action, plan, preview).await?;
         }
 
-        let (mut counts, mut applied) = (BTreeMap::<_, usize>::new(), 0);
+        let (mut counts, mut applied, mut warned) = (BTreeMap::<_, usize>::new(), 0, 0);
         for planned in &plan {
-            let report = operation.apply(&planned.change, self.dry_run).await;
+            let report = apply(&mut operation, planned, self.dry_run).await;
             let report = report.inspect_err(|_| {
                 let reference = &planned.change.reference;
-                note(format_args!("stopped at {reference}"));
+                note(format_args!("stopped at {reference}, after {applied} of {total}; the same file can be applied again"));
             })?;
             applied += usize::from(report.applies);
+            warned += usize::from(!report.warnings.is_empty());
             *counts.entry(report.outcome).or_default() += 1;
             output::write(format(planned, report, self.output.format).as_bytes())?;
         }
         let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
         match total {
             0 => note("nothing to change"),
-            _ => note(counts.join(", ")),
+            _ => note(counts.join(", ") + &with_warnings(warned)),
         }
         match total - applied {
             0 => Ok(ExitCode::SUCCESS),
@@ -188,6 +190,15 @@ impl ChangeArgs {
         let found = find_one(database, self.reference.as_deref().unwrap_or_default()).await?;
         let function = found.function().filter(|f| f.state.kind() == action.kind());
         let entry = function.unwrap_or(&found.entry);
+        if entry.state == State::Ended {
+            let (state, steps) = (entry.state_name(), text(&progress(&found.history)));
+            return Err(not_applied(format!(
+                "the function has already {state}: {steps}"
+            )));
+        }
+        if function.is_some() && self.etag == Some(found.etag()) {
+            return Err(usage("--etag is the call's; pass that of its function"));
+        }
         // A repeated command must not rule out a newer try, which may have paid.
         if action == Action::AllowRetry && self.yes && self.etag.is_none() && entry.tries > 1 {
             return Err(not_applied(format!(
@@ -216,10 +227,11 @@ async fn confirm(
     plan: Vec<Planned>,
     mut preview: String,
 ) -> Result<Vec<Planned>, Error> {
-    let mut ready = Vec::new();
+    let (mut ready, mut warned) = (Vec::new(), 0);
     for planned in plan {
-        let report = operation.apply(&planned.change, true).await?;
+        let report = apply(operation, &planned, true).await?;
         let applies = report.applies;
+        warned += usize::from(!report.warnings.is_empty());
         preview += &format(&planned, report, Format::Table);
         ready.extend(applies.then_some(planned));
     }
@@ -230,17 +242,34 @@ async fn confirm(
     let (caution, count) = (operation::caution(action), ready.len());
     let (name, kind) = (action.name(), action.kind());
     let plural = if count == 1 { "" } else { "s" };
-    let question = format!("{caution}\nApply {name} to {count} {kind}{plural}?");
+    let warned = with_warnings(warned);
+    let question = format!("{caution}\nApply {name} to {count} {kind}{plural}{warned}?");
     Confirm { yes: false }.prompt(&preview, &question)?;
     Ok(ready)
 }
 
-fn format(planned: &Planned, mut report: operation::Report, format: Format) -> String {
-    let (reference, result) = (&planned.change.reference, &planned.change.result);
+fn with_warnings(count: usize) -> String {
+    match count {
+        0 => String::new(),
+        _ => format!(" ({count} with a warning above)"),
+    }
+}
+
+async fn apply(
+    operation: &mut Operation<'_>,
+    planned: &Planned,
+    is_dry_run: bool,
+) -> Result<Report, Error> {
+    let mut report = operation.apply(&planned.change, is_dry_run).await?;
     if let Some(rows) = planned.other_rows.as_ref().filter(|_| report.applies) {
         let warning = format!("these rows of the export were not taken as reversals: {rows}");
         report.warnings.push(warning);
     }
+    Ok(report)
+}
+
+fn format(planned: &Planned, report: Report, format: Format) -> String {
+    let (reference, result) = (&planned.change.reference, &planned.change.result);
     if format == Format::Json {
         return json_line(&json!({
             "reference": reference, "outcome": report.outcome, "detail": report.detail,

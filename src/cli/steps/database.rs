@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::super::input::usage;
-use super::super::output::printable;
+use super::super::output::{note, printable};
 use super::super::{Error, exit};
 use crate::app::steps_database;
 use crate::application::{self, Database};
@@ -19,6 +19,12 @@ pub(in crate::cli) struct DatabaseArgs {
 impl DatabaseArgs {
     pub(in crate::cli) fn optional(&self) -> Result<Option<Database>, Error> {
         Ok(self.args.load()?.as_ref().map(steps_database).transpose()?)
+    }
+
+    /// For commands that also work without it, and may inherit a server's list of URLs.
+    pub(in crate::cli) fn if_usable(&self) -> Option<Database> {
+        let warn = |error: &Error| note(format_args!("warning: {error}"));
+        self.optional().inspect_err(warn).ok().flatten()
     }
 
     pub(in crate::cli) fn required(&self) -> Result<Database, Error> {

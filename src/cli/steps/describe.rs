@@ -51,7 +51,7 @@ pub(in crate::cli) fn status(found: &Found) -> String {
     match (entry.state, found.function()) {
         (State::Unfinished, _) => format!("{}; {}", progress(&found.history), schedule(entry)),
         (State::NotBegun | State::Ended, _) => progress(&found.history),
-        (_, Some(function)) => format!("function {} {}", function.name, function.state.name()),
+        (_, Some(function)) => format!("function {} {}", function.name, function.state_name()),
         (_, None) => "no function".to_owned(),
     }
 }
@@ -70,7 +70,7 @@ pub(in crate::cli) fn events(history: &History) -> Vec<Event<'_>> {
         let (state, age) = (entry.state, seconds(entry.age));
         Event {
             at: entry.created_at,
-            title: format!("{} {}: {}", state.kind(), entry.name, state.name()),
+            title: format!("{} {}: {}", state.kind(), entry.name, entry.state_name()),
             reference: &entry.reference,
             detail: match (&entry.result, &entry.input) {
                 (Some(result), _) => format!("result {result}"),
@@ -137,7 +137,7 @@ impl<'a> Line<'a> {
             reference: &entry.reference,
             etag: history.etag(entry),
             name: &entry.name,
-            state: entry.state.name(),
+            state: entry.state_name(),
             scope: &entry.scope,
             key: &entry.key,
             tries: entry.tries,

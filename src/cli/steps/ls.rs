@@ -101,11 +101,15 @@ impl Ls {
         let header = "KIND REFERENCE NAME KEY SCOPE AGE TRIES DETAIL";
         let mut table = Table::new(header.split(' ').collect());
         let (min_age, mut counts) = (self.min_age.unwrap_or_default(), Vec::new());
+        let mut left_out = 0;
         for &state in states {
             let mut count = 0;
             for references in database.list(state, min_age).await?.chunks(PAGE_SIZE) {
                 let mut page = database.find(references).await?;
-                page.retain(|f| f.entry.state == state && self.selects(&f.entry, matches));
+                page.retain(|found| found.entry.state == state);
+                left_out += page
+                    .extract_if(.., |f| !self.selects(&f.entry, matches))
+                    .count();
                 count += page.len();
                 let line = |found: &Found| json_line(&Line::new(&found.entry, &found.history));
                 let lines = match self.output.format {
@@ -120,6 +124,11 @@ impl Ls {
         }
         let (counts, name) = (counts.join(" and "), &database.name);
         note(format_args!("listed {counts} of database {name}"));
+        if left_out > 0 {
+            note(format_args!(
+                "--name, --user or --tenant left out {left_out} more"
+            ));
+        }
         if self.kind.is_none() {
             note("for handlers without a resumable function, also run with --kind interrupted");
         }
@@ -129,7 +138,7 @@ impl Ls {
     fn selects(&self, entry: &Entry, matches: &ArgMatches) -> bool {
         self.name.iter().all(|name| *name == entry.name)
             && self.user.iter().all(|id| search::is_user(id, &entry.scope))
-            && u64::from(entry.age) >= self.min_age.unwrap_or_default().as_secs()
+            && age(entry).unsigned_abs() >= self.min_age.unwrap_or_default().as_secs()
             && explicit_tenant(matches).is_none_or(|tenant| is_in_tenant(entry, tenant))
     }
 
@@ -156,7 +165,7 @@ impl Ls {
             if self.output.format == Format::Json {
                 output::write(claim_line(Some(&claim.tenant), state(&claim), &history).as_bytes())?;
             }
-            let (age, steps) = (seconds(step.age), progress(&history));
+            let (age, steps) = (seconds(age(step)), progress(&history));
             let cells = [&*claim.key, &claim.scope, &claim.tenant, &age, &steps];
             rows.push(cells.map(text).into());
         }
@@ -170,6 +179,16 @@ impl Ls {
         ));
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// In seconds. Recording or replaying a step does not make it younger.
+fn age(entry: &Entry) -> i64 {
+    let since = if entry.result.is_some() {
+        entry.created_at
+    } else {
+        entry.at
+    };
+    i64::from(entry.age) + (entry.at - since).max(0) / 1_000_000
 }
 
 fn row(found: &Found) -> Vec<String> {

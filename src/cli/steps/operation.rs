@@ -10,11 +10,11 @@ use serde_json::value::RawValue;
 
 use super::super::connection::default_holder;
 use super::claims::Finder;
-use super::describe::progress;
+use super::describe::{progress, timestamp};
 use super::ids::is_in_tenant;
 use crate::application::{
-    Action, Change, Database, Entry, Error, Example, Found, OVERDUE_SECONDS, Outcome, Request,
-    State,
+    Action, Change, Database, Entry, Error, Example, Found, History, OVERDUE_SECONDS, Outcome,
+    Request, State,
 };
 use crate::domain::name::OperatorReason;
 
@@ -64,7 +64,7 @@ pub(in crate::cli) fn caution(action: Action) -> &'static str {
 
 /// What happened, or would happen, to one call or function.
 pub(in crate::cli) struct Report {
-    /// `applied`, `would-apply`, `changed` or `refused`.
+    /// `applied`, `would-apply`, `stale` or `refused`.
     pub(in crate::cli) outcome: &'static str,
     pub(in crate::cli) applies: bool,
     pub(in crate::cli) detail: String,
@@ -94,6 +94,8 @@ pub(in crate::cli) struct Operation<'a> {
     request: Request,
     /// Refuses the steps of other tenants.
     pub(super) only_tenant: Option<&'a str>,
+    /// Whether a list of references selects the calls. It does not say which try it is about.
+    pub(in crate::cli) follows_list: bool,
     /// By name.
     examples: HashMap<String, Vec<Example>>,
 }
@@ -105,6 +107,7 @@ impl<'a> Operation<'a> {
             finder,
             request,
             only_tenant: None,
+            follows_list: false,
             examples: HashMap::new(),
         }
     }
@@ -121,8 +124,8 @@ impl<'a> Operation<'a> {
         }
         // These reads come first, so that they hold no lock and cannot fail after the commit.
         let references = [change.reference.clone()];
-        if let Some(Found { entry, .. }) = database.find(&references).await?.pop() {
-            if let Some(why) = self.refusal(&entry).await {
+        if let Some(Found { entry, history }) = database.find(&references).await?.pop() {
+            if let Some(why) = self.refusal(&entry, &history).await {
                 return Ok(Report::new("refused", why));
             }
             if action.takes_result() && !self.examples.contains_key(&entry.name) {
@@ -132,7 +135,7 @@ impl<'a> Operation<'a> {
         }
         let found = match database.apply(&self.request, change, is_dry_run).await? {
             Outcome::Applied(found) => found,
-            Outcome::Changed(why) => return Ok(Report::new("changed", why)),
+            Outcome::Changed(why) => return Ok(Report::new("stale", why)),
             Outcome::Refused(why) => return Ok(Report::new("refused", why)),
         };
         let outcome = if is_dry_run { "would-apply" } else { "applied" };
@@ -143,17 +146,34 @@ impl<'a> Operation<'a> {
         if let Some(examples) = self.examples.get(&found.entry.name) {
             let (example, warning) = compare(&change.result, examples);
             report.example = example.map(|example| example.result.clone());
+            // The result of an ended function is expected to differ from a successful one's.
+            let warning = warning.filter(|_| action == Action::Record);
             report.warnings.extend(warning.map(str::to_owned));
         }
         Ok(report)
     }
 
     /// The checks that the database cannot make.
-    async fn refusal(&mut self, entry: &Entry) -> Option<String> {
+    async fn refusal(&mut self, entry: &Entry, history: &History) -> Option<String> {
         if let Some(tenant) = self.only_tenant.filter(|t| !is_in_tenant(entry, t)) {
             return Some(format!("it does not belong to tenant {tenant}"));
         }
-        if self.request.action != Action::AllowRetry || self.request.force {
+        if self.request.action != Action::AllowRetry {
+            return None;
+        }
+        let mut changes = history
+            .audit
+            .iter()
+            .filter(|record| record.reference == entry.reference);
+        let was_allowed = changes.any(|record| record.action == Action::AllowRetry.name());
+        if self.follows_list && was_allowed && entry.state == State::Pending {
+            return Some(format!(
+                "an earlier try was closed, and the list may be about that one; ask the provider \
+                 about try {}, and change this call on its own",
+                entry.tries
+            ));
+        }
+        if self.request.force {
             return None;
         }
         match self.finder.find(entry).await {
@@ -187,7 +207,9 @@ fn consequence(action: Action, found: &Found) -> (String, Option<&'static str>) 
         ),
         (Action::Record, Some(State::Ended)) => (
             "its function has ended",
-            Some("no further step runs; if this is a payment without an order, refund it"),
+            Some(
+                "no further step runs; if this payment has neither an order nor a refund, refund it",
+            ),
         ),
         (Action::Record, Some(_)) if entry.state == State::Unsent => (
             "its function is due now",
@@ -202,7 +224,8 @@ fn consequence(action: Action, found: &Found) -> (String, Option<&'static str>) 
             "no function continues it",
             Some(
                 "this creates no order, and ends the alert. The caller must retry with the same \
-                 key and user; a retry under another user is a new payment",
+                 key and user; a retry under another user is a new payment. For a refunded \
+                 payment, the result must be one that your code treats as declined",
             ),
         ),
         (Action::AllowRetry, Some(State::Ended)) => ("its function has ended", None),
@@ -211,6 +234,11 @@ fn consequence(action: Action, found: &Found) -> (String, Option<&'static str>) 
         }
         (Action::AllowRetry, _) => ("only the caller's retry sends it again", None),
     };
+    if action == Action::AllowRetry {
+        let detail = format!("try {} of {}: {detail}", entry.tries, timestamp(entry.at));
+        let warning = "this is not the first try; the provider's answer must be newer than it";
+        return (detail, (entry.tries > 1).then_some(warning));
+    }
     (detail.to_owned(), warning)
 }
 

@@ -69,7 +69,11 @@ async fn plan_completes_only_proven_payments(f: &mut Fixture) {
     let cli = Cli::of(&f.service);
     // A key, its rows in the export, and its result. Capitals stand for its IDs.
     let cases = [
-        ("retried", "REFERENCE,failed REFERENCE,Paid", "paid"),
+        (
+            "retried",
+            "REFERENCE,failed REFERENCE,Paid",
+            "paid-with-other-rows",
+        ),
         ("unset", "UNSET,settled", "paid"),
         ("named", "NAMED,paid", "paid"),
         ("stale", "stale,paid", "paid"),
@@ -138,7 +142,7 @@ async fn plan_completes_only_proven_payments(f: &mut Fixture) {
     cli.resolve(82, "--from plan --complete --status 201 --yes")
         .await;
     for (key, _, result) in cases {
-        let is_completed = result == "paid" && key != "stale";
+        let is_completed = ["paid", "paid-with-other-rows"].contains(&result) && key != "stale";
         assert_eq!(
             retry(f, key).await,
             if is_completed { "201 " } else { "uncertain" }

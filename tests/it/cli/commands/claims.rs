@@ -119,7 +119,9 @@ async fn complete_then_erase_response() {
     uncertain(&mut f, "k").await;
     sh.write("body", "stored");
     let line = "claims resolve k --complete --status 201 --body body --reason paid --yes";
-    let table = sh.stdout(0, line).await;
+    let completed = sh.exits(0, line).await;
+    assert!(completed.stderr.contains("do not create its order by hand"));
+    let table = completed.stdout;
     assert_eq!(rows(&table)[0], "RESOLVED|BEFORE|AFTER");
     assert_rows(&table, &["state|uncertain|completed", "response bytes|0|6"]);
     let replay = f.call(claim("k", "b")).await.replay();

@@ -23,7 +23,7 @@ async fn healthy() {
     let strict = format!("doctor --strict --redis-url {url}");
     let table = sh.stdout(0, &strict).await;
     let levels: Vec<_> = table.lines().map(|line| &line[..6]).collect();
-    assert_eq!(levels, ["ok    "; 15], "{table}");
+    assert_eq!(levels, ["ok    "; 16], "{table}");
     let deprecated = sh.exits(0, &format!("{strict} --memory=10m")).await;
     assert_contains(&deprecated.stdout, &["token-retention"]);
 }
