@@ -229,7 +229,7 @@ test-console: console-needs ## Use the web console in Chromium.
 	$(pytest-on-binary) tests/console
 
 screenshot: console-needs ## Take docs/images/console.png.
-	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock clients/python/.venv/bin/python tests/console/test_console.py
+	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock PYTHONPATH=tests/effects clients/python/.venv/bin/python tests/console/test_console.py
 
 console-needs: test-needs clients
 	@$(needs) chromium

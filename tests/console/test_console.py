@@ -1,5 +1,6 @@
 """The console in Chromium. As a script, this file takes the README's screenshot."""
 
+import os
 import shutil
 import subprocess
 import time
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import httpx
 from claimlock.testing import find_binary, start_claimlock
+from database import Postgres
 from playwright.sync_api import expect, sync_playwright
 
 HOSTILE = "<img src=x onerror=alert(1)> \"'&amp;#?/../"
@@ -106,7 +108,9 @@ def stage_an_outage(call, cli):
 
 
 if __name__ == "__main__":
-    with console("--max-retention", "3d 40s") as (page, call, cli):
-        stage_an_outage(call, cli)
-        page.reload()
-        page.screenshot(path=Path(__file__).parents[2] / "docs/images/console.png", full_page=True)
+    with Postgres() as postgres:
+        os.environ["CLAIMLOCK_STEPS_DATABASE_URL"] = postgres.url
+        with console("--max-retention", "3d 40s") as (page, call, cli):
+            stage_an_outage(call, cli)
+            page.reload()
+            page.screenshot(path=Path(__file__).parents[2] / "docs/images/console.png", full_page=True)
