@@ -737,10 +737,16 @@ CREATE OR REPLACE VIEW claimlock_unfinished AS
   ) AS begun;
 
 -- Counts, and the oldest ages in seconds. The server's role needs only this view, so it can read no key, input or result.
+-- It does not use the views above, because migrations that drop them would then fail.
 CREATE OR REPLACE VIEW claimlock_backlog AS
-  SELECT * FROM
-    (SELECT count(*) AS calls, greatest(extract(epoch FROM max(age)), 0)::bigint AS call_age FROM claimlock_pending) AS c,
-    (SELECT count(*) AS functions, greatest(extract(epoch FROM max(age)), 0)::bigint AS function_age FROM claimlock_unfinished) AS f;
+  SELECT * FROM (
+    SELECT count(*) AS calls, greatest(extract(epoch FROM clock_timestamp() - min(at)), 0)::bigint AS call_age
+    FROM claimlock_effects WHERE index_as = 'pending' AND tries > 0 AND result IS NULL AND NOT unsent
+  ) AS pending, (
+    SELECT count(*) AS functions, greatest(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::bigint AS function_age
+    FROM claimlock_resumables AS f,
+      LATERAL (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent LIMIT 1) AS begun
+  ) AS unfinished;
 
 -- Supabase grants every new object to the roles of its public HTTP API. An existing installation may rely on such a grant.
 DECLARE
