@@ -54,6 +54,7 @@ final class PoolWait {
 
   // Shared with the timer, and guarded by this.
   private long seemedToMoveAt = startedAt;
+  private long presumedMovingAt = startedAt;
   private int lastOtherWaits;
   private boolean isWaiting = true;
   private boolean hasExpired;
@@ -124,7 +125,7 @@ final class PoolWait {
         }
         if (patience == Patience.UNTIL_STARVED
             && !hasMoved
-            && !isPresumedMoving()
+            && !wasPresumedMovingSince(triedAt)
             && idleSince(startedAt) >= timeout) {
           throw withMessage(error, starvationMessage());
         }
@@ -150,7 +151,16 @@ final class PoolWait {
         && idleSince(startedAt) < MAX_PRESUMED_PROGRESS;
   }
 
+  /** A try that ends at the head of the queue no longer sees the threads that were ahead of it. */
+  private synchronized boolean wasPresumedMovingSince(long time) {
+    return isPresumedMoving()
+        || (presumedMovingAt > time && activity.waits.get() < probe.maxSize());
+  }
+
   private synchronized void check() {
+    if (isPresumedMoving()) {
+      presumedMovingAt = now();
+    }
     if (!isWaiting || hasExpired || timeout == 0) {
       return;
     }

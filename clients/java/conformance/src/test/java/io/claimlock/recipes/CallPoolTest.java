@@ -171,6 +171,24 @@ class CallPoolTest {
     }
   }
 
+  /** The pool's limit passes when the queue has just moved, and the call is alone in it. */
+  @Test
+  void waitsAtTheHeadOfTheQueue() throws Exception {
+    try (var source = hikari(2, Duration.ofSeconds(2))) {
+      Connection first = source.getConnection();
+      Connection second = source.getConnection();
+      Future<Connection> ahead = threads.submit(() -> source.getConnection());
+      Thread.sleep(200);
+      Future<String> call = threads.submit(() -> charge(key, CallPool.of(source), r -> "paid"));
+      Thread.sleep(1200);
+      first.close();
+      Thread.sleep(1800);
+      second.close();
+      assertThat(call.get()).isEqualTo("paid");
+      ahead.get().close();
+    }
+  }
+
   @Test
   void recordingOutlastsBothTimeouts() throws Exception {
     try (var source = hikari(1, Duration.ofSeconds(1))) {
