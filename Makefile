@@ -28,7 +28,7 @@ released := $(RELEASES:%=target/released/%/claimlock)
 latest-source := target/released/01565665/source
 # The first release has no client fixtures.
 released-clients := $(patsubst %,target/released/%/clients-built,$(filter-out 00f1899,$(RELEASES)))
-# The releases that have the checkout services of tests/effects.
+# The releases that have the checkout services of tests/system/effects.
 step-releases := $(filter-out 00f1899 8162bfa fe242b28,$(RELEASES))
 released-checkouts := $(foreach file,clients-built claimlock-rust-checkout,$(step-releases:%=target/released/%/$(file)))
 
@@ -41,7 +41,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/effects benches/checkout benches/distant benches/once examples/exactly-once tests/scripts tests/install tests/console benches/uncertain tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
+python-tests := $(addprefix ../../,$(wildcard tests/system/effects benches/checkout benches/distant benches/once examples/exactly-once tests/system/scripts tests/system/install tests/system/console benches/uncertain tests/system/http_clients tests/system/proxies tests/system/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -150,7 +150,7 @@ test-binaries: clippy
 
 other-tests:
 	cargo test $(workspace) --doc
-	$(call with,python,$(pytest) --quiet tests/deploy/test_context.py tests/scripts)
+	$(call with,python,$(pytest) --quiet tests/system/deploy/test_context.py tests/system/scripts)
 
 java-tests:
 	$(on-debug-binary) $(mvn) test
@@ -186,7 +186,7 @@ test-stress: test-needs all-clients ## Floods, storms and long histories.
 
 test-kills: test-needs all-clients ## Kill the checkout services of all languages 1,000 times, or KILLS times, and count their effects.
 	cargo test $(workspace) --profile $(PROFILE) --no-run
-	RUST_CHECKOUT=target/$(PROFILE:dev=debug)/claimlock-rust-checkout $(pytest-on-binary) tests/effects/test_kills.py
+	RUST_CHECKOUT=target/$(PROFILE:dev=debug)/claimlock-rust-checkout $(pytest-on-binary) tests/system/effects/test_kills.py
 
 test-matrix: test-needs all-clients ## The remaining conformance cases for every client variant.
 	$(nextest) matrix $(full)
@@ -200,22 +200,22 @@ test-install: test-install-clients test-install-rust ## Install every package in
 
 test-install-clients: test-needs dist ## The archive, the chart, and the Debian, npm, Python, Go and Maven packages.
 	@$(needs) go fakeroot
-	CI=true $(pytest) tests/install --ignore tests/install/test_rust.py -k '$(TEST)'
+	CI=true $(pytest) tests/system/install --ignore tests/system/install/test_rust.py -k '$(TEST)'
 
 test-install-rust: dist ## The crates.
 	@$(needs) redis-server
-	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/install/test_rust.py -k '$(TEST)'
+	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/system/install/test_rust.py -k '$(TEST)'
 
 test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Connect's client and Chromium.
 	@$(needs) php chromium
 	cargo test $(workspace) --profile $(PROFILE) --no-run
-	$(pytest-on-binary) tests/http_clients -k '$(TEST)'
+	$(pytest-on-binary) tests/system/http_clients -k '$(TEST)'
 
 test-console: console-needs ## Use the web console in Chromium.
-	$(pytest-on-binary) tests/console
+	$(pytest-on-binary) tests/system/console
 
 screenshot: console-needs ## Take docs/images/console.png.
-	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock PYTHONPATH=tests/effects clients/python/.venv/bin/python tests/console/test_console.py
+	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock PYTHONPATH=tests/system/effects clients/python/.venv/bin/python tests/system/console/test_console.py
 
 console-needs: test-needs clients
 	@$(needs) chromium
@@ -225,20 +225,20 @@ console-needs: test-needs clients
 test-proxies: test-needs clients ## Restart replicas under load behind nginx, HAProxy and Traefik.
 	@$(needs) nginx haproxy traefik
 	cargo test $(workspace) --profile $(PROFILE) --no-run
-	$(pytest-on-binary) tests/proxies -k '$(TEST)'
+	$(pytest-on-binary) tests/system/proxies -k '$(TEST)'
 
 test-images: test-needs clients ## Build and run both images, which needs root; check the Compose file and systemd unit.
 	@$(needs) docker-compose systemd-analyze
 	cargo test $(workspace) --profile $(PROFILE) --no-run
-	$(pytest-on-binary) tests/deploy/test_compose.py tests/deploy/test_systemd.py
+	$(pytest-on-binary) tests/system/deploy/test_compose.py tests/system/deploy/test_systemd.py
 	@if [ "$$(id -u)" = 0 ]; then \
-		$(needs) buildah && $(pytest-on-binary) tests/deploy/test_images.py; \
-	else echo 'SKIPPED tests/deploy/test_images.py: buildah and debootstrap need root'; fi
+		$(needs) buildah && $(pytest-on-binary) tests/system/deploy/test_images.py; \
+	else echo 'SKIPPED tests/system/deploy/test_images.py: buildah and debootstrap need root'; fi
 
 test-helm: test-needs clients ## Install the chart on a Kubernetes API server, and run the binary as its pods describe.
 	@$(needs) etcd kubernetes
 	cargo test $(workspace) --profile $(PROFILE) --no-run
-	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/deploy/test_helm.py -k '$(TEST)'
+	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/system/deploy/test_helm.py -k '$(TEST)'
 
 test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey.
 	@$(needs) $*
@@ -293,7 +293,7 @@ compat-fixtures: test-needs clients $(released) $(released-clients) $(released-c
 	@$(needs) redis-7 go java
 	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) ignored-record
 	$(if $(filter 01565665,$(RELEASES)),cd target/released/01565665 && RECORD=1 CHECKOUT_ROOT=$$PWD/source CLAIMLOCK_BIN=$$PWD/claimlock \
-		RUST_CHECKOUT=$$PWD/claimlock-rust-checkout $(CURDIR)/$(pytest) $(CURDIR)/tests/effects/test_released_rows.py -k test_record)
+		RUST_CHECKOUT=$$PWD/claimlock-rust-checkout $(CURDIR)/$(pytest) $(CURDIR)/tests/system/effects/test_released_rows.py -k test_record)
 
 .PRECIOUS: target/released/%/source
 target/released/%/source:

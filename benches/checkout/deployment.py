@@ -72,7 +72,8 @@ class Deployment:
         self.provider = stack.enter_context(Provider())
         stack.callback(self.provider.shutdown)
         # The script applies its own version's schema. A checkpoint would add full-page writes to a single round.
-        _, [database] = self._serve(1, source / "tests/effects/postgres.sh", "--fsync=on", "--checkpoint_timeout=1d")
+        [postgres] = source.glob("tests/**/effects/postgres.sh")  # Its directory depends on the release.
+        _, [database] = self._serve(1, postgres, "--fsync=on", "--checkpoint_timeout=1d")
         self.db = stack.enter_context(psycopg.connect(database, autocommit=True))
         self.db.execute(TABLES)
         [(pid_file,)] = self.db.execute("SELECT pg_read_file('postmaster.pid')")

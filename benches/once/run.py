@@ -19,7 +19,7 @@ from claimlock import Claim, Claimlock, Request, Resumable, Steps
 from claimlock.testing import start_claimlock
 
 TRANSACTIONS = 3000
-POSTGRES = [str(Path(__file__).parents[2] / "tests/effects/postgres.sh"), "--fsync=on", *sys.argv[1:]]
+POSTGRES = [str(Path(__file__).parents[2] / "tests/system/effects/postgres.sh"), "--fsync=on", *sys.argv[1:]]
 TABLES = """
 CREATE TABLE orders (id serial PRIMARY KEY, cents int);
 CREATE TABLE requests (key text PRIMARY KEY, result text);

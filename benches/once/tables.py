@@ -17,7 +17,7 @@ from uuid import uuid4
 import psycopg
 from claimlock.testing import find_binary, start_claimlock
 
-EFFECTS = Path(__file__).parents[2] / "tests/effects"
+EFFECTS = Path(__file__).parents[2] / "tests/system/effects"
 SUPPORT = runpy.run_path(str(EFFECTS / "database.py"))
 SCHEMAS = {1: SUPPORT["SCHEMA_1"], 2: SUPPORT["SCHEMA"]}
 QUERIES = {

@@ -188,12 +188,12 @@ fn across_languages() -> Vec<Trial> {
     ]
 }
 
-/// The tests in `tests/effects`.
+/// The tests in `tests/system/effects`.
 fn checkout() -> Vec<Trial> {
     let pytest = |group: &str, subject: &'static str, selection: &'static str| {
         Trial::test(format!("{group}::checkout_{subject}"), move || {
             let file = format!("test_{subject}.py");
-            run(command(PYTHON, "../tests/effects")
+            run(command(PYTHON, "../tests/system/effects")
                 .args(["-m", "pytest", &file, "-k", selection])
                 .env("KILLS", "15")
                 .env("RUST_CHECKOUT", sibling_binary("claimlock-rust-checkout")?))
@@ -281,7 +281,7 @@ fn released_programs() -> Vec<Trial> {
     ];
     let names = ["go", "java", "python", "typescript", "gateway"].into_iter();
     let programs = names.flat_map(|name| [(name, "2"), (name, "3")]);
-    // tests/effects/test_released_rows.py runs the other programs of v4/.
+    // tests/system/effects/test_released_rows.py runs the other programs of v4/.
     let others = [("operator", "3"), ("gateway", "4"), ("operator", "4")];
     for (name, version) in programs.chain(others) {
         tests.push(with_server(
@@ -300,7 +300,7 @@ fn released_programs() -> Vec<Trial> {
 
 /// Runs `rust_v4` on application schema 1, and again after the upgrade to today's.
 async fn rust_steps(server: &Server) -> Result<(), Failed> {
-    let mut postgres = command(&format!("{CLIENTS}/../tests/effects/postgres.sh"), ".")
+    let mut postgres = command(&format!("{CLIENTS}/../tests/system/effects/postgres.sh"), ".")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;

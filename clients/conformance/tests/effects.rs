@@ -1,5 +1,5 @@
 //! The Rust client's `once`, `call_once` and `fence` on its drivers. The rules that all clients
-//! share are tested in the repository's `tests/effects`.
+//! share are tested in the repository's `tests/system/effects`.
 
 #[path = "effects/drivers.rs"]
 mod drivers;
@@ -40,7 +40,7 @@ impl Fixture {
     async fn start() -> (Self, Database) {
         let script = concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/effects/postgres.sh"
+            "/../../tests/system/effects/postgres.sh"
         );
         let server = TestServer::start_binary(sibling_binary("claimlock").unwrap()).unwrap();
         let mut f = Self {

@@ -1,4 +1,4 @@
-"""The checkout service of tests/effects/README.md, on FastAPI and psycopg."""
+"""The checkout service of tests/system/effects/README.md, on FastAPI and psycopg."""
 
 from __future__ import annotations
 

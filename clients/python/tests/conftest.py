@@ -36,7 +36,7 @@ def name() -> str:
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[str]:
     """The URL of a database with the application schema."""
-    script = Path(__file__).parents[3] / "tests" / "effects" / "postgres.sh"
+    script = Path(__file__).parents[3] / "tests/system/effects/postgres.sh"
     with subprocess.Popen([script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
         url = server.stdout.readline().strip()
         assert url, "PostgreSQL did not start"

@@ -101,6 +101,6 @@ def test_first_examples_are_short(section: str) -> None:
 
 
 def test_project_readme(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The repository's tests/effects/test_manual.py runs its checkout."""
+    """The repository's tests/system/effects/test_manual.py runs its checkout."""
     run("Hold a lock", claimlock_service, name)
     assert int(capsys.readouterr().out.split()[-1]) > 0

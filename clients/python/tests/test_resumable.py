@@ -1,4 +1,4 @@
-"""Resumable functions on each driver, and the guide's recipes. The shared rules are tested in tests/effects."""
+"""Resumable functions on each driver, and the guide's recipes. The shared rules are tested in tests/system/effects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""once, call_once and fence on each real driver. The shared rules are tested in tests/effects."""
+"""once, call_once and fence on each real driver. The shared rules are tested in tests/system/effects."""
 
 from __future__ import annotations
 

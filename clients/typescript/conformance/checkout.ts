@@ -1,4 +1,4 @@
-/** The checkout service of tests/effects/README.md. */
+/** The checkout service of tests/system/effects/README.md. */
 import type { AddressInfo } from "node:net";
 import express, { type ErrorRequestHandler, type Request } from "express";
 import pg from "pg";

@@ -21,7 +21,7 @@ cd "$copy/tests/effects"
 mapfile -t exceptions < <(sed '/^#/d; /^$/d; s/^/--deselect=/' "$root/tests/compat/clients/effects.exceptions")
 PYTHONPATH=$source/clients/python/src "${pytest[@]}" --rootdir . "${exceptions[@]}"
 
-cd "$root/tests/effects"
+cd "$root/tests/system/effects"
 export CHECKOUT_ROOT=$source
 "${pytest[@]}" test_upgrade.py test_rolling_deployment.py
 # The control for today's clients: the released ones must strand calls.

@@ -1,4 +1,4 @@
-//! The files of `claimlock init`. `tests/effects/test_production.py` deploys them.
+//! The files of `claimlock init`. `tests/system/effects/test_production.py` deploys them.
 
 use crate::support::certificates::{certificates, expired_certificates};
 use crate::support::shell::{Shell, assert_contains, run};

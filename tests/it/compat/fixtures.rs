@@ -165,7 +165,7 @@ async fn record_clients(release: Release) {
     let Release { format, commit } = release;
     let clients = format!("{ROOT}/target/released/{commit}/source/clients");
     let names: &[&str] = match release {
-        // tests/effects/test_released_rows.py records the clients' rows.
+        // tests/system/effects/test_released_rows.py records the clients' rows.
         V4 => &["gateway"],
         _ => &["go", "java", "python", "typescript", "gateway"],
     };

@@ -73,7 +73,7 @@ async fn queried_metrics_are_exported() {
     let mut missing: BTreeSet<&str> = texts.iter().flat_map(|text| metrics_in(text)).collect();
     // The gateway's tests check its own.
     missing.remove("claimlock_gateway_events_total");
-    // So does tests/effects/test_incident.py.
+    // So does tests/system/effects/test_incident.py.
     missing.retain(|name| !name.starts_with("claimlock_steps_"));
     assert!(missing.len() > 8, "{missing:?}");
     // Some appear only after the first sweep or health check.

@@ -1,4 +1,4 @@
-# The holder has completed its claim in SQL: docs/guides/complete-in-your-transaction.md. tests/effects covers renewals, with a real ledger.
+# The holder has completed its claim in SQL: docs/guides/complete-in-your-transaction.md. tests/system/effects covers renewals, with a real ledger.
 
 - name: holder's SQL completion succeeds
   standIn:

@@ -1,4 +1,4 @@
-//! The checkout service of `tests/effects/README.md`, on axum and deadpool-postgres.
+//! The checkout service of `tests/system/effects/README.md`, on axum and deadpool-postgres.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::State;

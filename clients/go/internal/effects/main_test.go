@@ -27,7 +27,7 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	postgres := exec.Command("../../../../tests/effects/postgres.sh")
+	postgres := exec.Command("../../../../tests/system/effects/postgres.sh")
 	postgres.Stderr = os.Stderr
 	stdin, stdout := must(postgres.StdinPipe()), must(postgres.StdoutPipe())
 	if err := postgres.Start(); err != nil {

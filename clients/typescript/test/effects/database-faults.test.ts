@@ -1,4 +1,4 @@
-// What is specific to this client. tests/effects has the restarts and lost replies.
+// What is specific to this client. tests/system/effects has the restarts and lost replies.
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { readFile } from "node:fs/promises";

@@ -1,4 +1,4 @@
-// What is specific to this client. tests/effects has the protocol, and support.ts the drivers.
+// What is specific to this client. tests/system/effects has the protocol, and support.ts the drivers.
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import pg from "pg";

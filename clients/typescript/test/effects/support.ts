@@ -33,7 +33,7 @@ export const makeDue = (pool: pg.Pool, key: string) =>
 
 /** Starts a PostgreSQL with the schema for the tests of a file. `beforeStop` registers the closing of other pools. */
 export async function postgres(): Promise<{ url: string; pool: pg.Pool; beforeStop(close: () => unknown): void }> {
-  const child = spawn(join(PACKAGE, "../../tests/effects/postgres.sh"), { stdio: ["pipe", "pipe", "inherit"] });
+  const child = spawn(join(PACKAGE, "../../tests/system/effects/postgres.sh"), { stdio: ["pipe", "pipe", "inherit"] });
   const { value: url } = await createInterface(child.stdout)[Symbol.asyncIterator]().next();
   assert.ok(url, "PostgreSQL did not start");
   const pool = new pg.Pool({ connectionString: url }).on("error", console.error);

@@ -1,4 +1,4 @@
-//! `claimlock console`, over HTTP. tests/console has the browser test.
+//! `claimlock console`, over HTTP. tests/system/console has the browser test.
 
 use super::*;
 use crate::support::claims::strict_claim;

@@ -1,4 +1,4 @@
-// Checkout is the service that tests/effects/README.md specifies.
+// Checkout is the service that tests/system/effects/README.md specifies.
 package main
 
 import (

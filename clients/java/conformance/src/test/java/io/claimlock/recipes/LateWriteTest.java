@@ -47,7 +47,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 
-/** What is specific to Java in late writes. tests/effects has the database faults. */
+/** What is specific to Java in late writes. tests/system/effects has the database faults. */
 @Timeout(60)
 class LateWriteTest {
   private static final Logger logger = Logger.getLogger("io.claimlock");

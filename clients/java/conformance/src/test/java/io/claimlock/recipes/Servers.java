@@ -31,7 +31,7 @@ final class Servers {
   static {
     try {
       closedPort.bind(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0));
-      postgres = new ProcessBuilder(ROOT + "/tests/effects/postgres.sh").start();
+      postgres = new ProcessBuilder(ROOT + "/tests/system/effects/postgres.sh").start();
       String url = postgres.inputReader(UTF_8).readLine();
       if (url == null) {
         throw new IOException(new String(postgres.getErrorStream().readAllBytes(), UTF_8));

@@ -96,7 +96,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 
-/** Steps and fences with each driver and each source of claims. tests/effects has the rules. */
+/** Steps and fences with each driver and each source of claims. tests/system/effects has the rules. */
 @Timeout(60)
 class EffectsTest {
   private static final HttpClient http = HttpClient.newHttpClient();
@@ -247,7 +247,7 @@ class EffectsTest {
   @BeforeAll
   static void start() throws IOException {
     postgres =
-        new ProcessBuilder("../../../tests/effects/postgres.sh")
+        new ProcessBuilder("../../../tests/system/effects/postgres.sh")
             .redirectError(ProcessBuilder.Redirect.INHERIT)
             .start();
     String url = postgres.inputReader(UTF_8).readLine();

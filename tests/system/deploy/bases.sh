@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Creates root filesystems that stand in for the Dockerfile's base images, so that the tests need no image registry.
 #
-#   tests/deploy/bases.sh DIRECTORY BUILD_SUITE EMBEDDED_SUITE
+#   tests/system/deploy/bases.sh DIRECTORY BUILD_SUITE EMBEDDED_SUITE
 #
 # Writes DIRECTORY/{build,slim,embedded}. Delete DIRECTORY to refresh them.
 set -euo pipefail

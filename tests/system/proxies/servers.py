@@ -12,7 +12,7 @@ import grpc
 from claimlock.testing import Service, start_claimlock
 from harness import free_port, until
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 NGINX_MAIN = """
 daemon off;
 pid nginx.pid;

@@ -1,4 +1,4 @@
-"""Resolves the incident of tests/effects in Chromium. The screenshots go to target/screenshots."""
+"""Resolves the incident of tests/system/effects in Chromium. The screenshots go to target/screenshots."""
 
 import json
 import shutil

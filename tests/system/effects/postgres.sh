@@ -2,9 +2,9 @@
 # Starts a temporary PostgreSQL with the application schema, prints its URL, and stops it when standard input closes.
 # For the input lines `crash` and `start`, it does that to the server and prints `done`.
 #
-#   tests/effects/postgres.sh [POSTGRES_OPTION...]
+#   tests/system/effects/postgres.sh [POSTGRES_OPTION...]
 set -euo pipefail
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
 schema=$root/src/application/schema.sql
 # Debian keeps the server's programs off PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from claimlock.testing import find_binary, start_claimlock
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/grpc.md").read_text()
 CLAIM = "/claimlock.v1.CoordinationService/Claim"
 

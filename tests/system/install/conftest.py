@@ -24,7 +24,7 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A git repository with the working tree's files, including uncommitted changes, and no build output."""
-    checkout, copy = Path(__file__).parents[2], tmp_path_factory.mktemp("repository")
+    checkout, copy = Path(__file__).parents[3], tmp_path_factory.mktemp("repository")
     for name in run(checkout, "git ls-files -z --cached --others --exclude-standard").split("\0"):
         if (checkout / name).is_file():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)

@@ -13,7 +13,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 SCHEMA = (ROOT / "src/application/schema.sql").read_text()
 SCHEMA_1 = (ROOT / "tests/compat/v4/schema.sql").read_text()
 ORDERS = "CREATE TABLE orders (id serial PRIMARY KEY, key text NOT NULL); CREATE INDEX ON orders (key);"
@@ -44,7 +44,7 @@ _ENCRYPTION_REQUESTS = {bytes.fromhex("0000000804d2162f"), bytes.fromhex("000000
 
 class Postgres(subprocess.Popen):
     def __init__(self):
-        super().__init__(ROOT / "tests/effects/postgres.sh", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        super().__init__(ROOT / "tests/system/effects/postgres.sh", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.url = self.stdout.readline().strip()
         assert self.url, "PostgreSQL did not start"
 

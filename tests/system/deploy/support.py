@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from harness import until
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 T = TypeVar("T")
 
 

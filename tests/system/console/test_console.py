@@ -113,4 +113,4 @@ if __name__ == "__main__":
         with console("--max-retention", "3d 40s") as (page, call, cli):
             stage_an_outage(call, cli)
             page.reload()
-            page.screenshot(path=Path(__file__).parents[2] / "docs/images/console.png", full_page=True)
+            page.screenshot(path=Path(__file__).parents[3] / "docs/images/console.png", full_page=True)

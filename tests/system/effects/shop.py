@@ -13,7 +13,7 @@ from claimlock.testing import find_binary, start_claimlock
 from harness import free_port, until
 from provider import Provider
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 LEASE = 2
 BODY = '{"cents": 4200, "item": "tea"}'
 CHECKOUT = "send:claimed,call:charge,send:recorded,once:order,send:committed"

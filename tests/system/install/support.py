@@ -8,9 +8,9 @@ from pathlib import Path
 from claimlock.testing import start_claimlock
 
 HERE = Path(__file__).parent
-LICENSE = (HERE.parents[1] / "LICENSE").read_text()
-DIST = HERE.parents[1] / "dist"
-VERSION = re.search(r'^version = "(.*)"', (HERE.parents[1] / "Cargo.toml").read_text(), re.MULTILINE)[1]
+LICENSE = (HERE.parents[2] / "LICENSE").read_text()
+DIST = HERE.parents[2] / "dist"
+VERSION = re.search(r'^version = "(.*)"', (HERE.parents[2] / "Cargo.toml").read_text(), re.MULTILINE)[1]
 
 
 def run(directory: Path, command: str | Path, *arguments: str | Path, **environment: str) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support import DIST, HERE, LICENSE, VERSION, assert_first_claim, run
 
-CLIENT = HERE.parents[1] / "clients/typescript"
+CLIENT = HERE.parents[2] / "clients/typescript"
 EXPORTS = json.loads((CLIENT / "package.json").read_text())["exports"]
 ENTRIES = [f"@claimlock/client{name[1:]}" for name in EXPORTS if name != "./package.json"]
 TARBALL = DIST / f"claimlock-client-{VERSION}.tgz"

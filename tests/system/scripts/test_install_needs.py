@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "scripts/install-needs.sh"
+SCRIPT = Path(__file__).parents[3] / "scripts/install-needs.sh"
 UTILITIES = ["bash", "cut", "dirname", "echo", "env", "ln", "mkdir", "mktemp", "rm", "sort", "uname", "xargs"]
 NOBODY = 65534
 
