@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[1]
 VERSION = r"\d+\.\d+\.\d+"
 # The text that precedes a version, and the files that must contain it.
 PLACES = {
-    r'^claimlock-client = \{ version = "': "Cargo.toml",
+    r'^claimlock-client = \{ version = "=': "Cargo.toml",
     r'^name = "claimlock(?:-client|-conformance)?"\nversion = "': "Cargo.lock fuzz/Cargo.lock",
     r'"@claimlock/client",\s+"version": "': "package.json clients/typescript/package*.json examples/package-lock.json",
     r'^__version__ = "': "clients/python/src/claimlock/__init__.py",
