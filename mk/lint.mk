@@ -1,0 +1,76 @@
+# Format, lint and type checks.
+
+python-tests := $(addprefix ../../,$(wildcard tests/system/effects benches/checkout benches/distant benches/once examples/exactly-once tests/system/scripts tests/system/install tests/system/console benches/uncertain tests/system/http_clients tests/system/proxies tests/system/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
+go-modules := tests/robustness clients/go benches/compare/go
+
+lint: fmt layers rules $(call with,node,proto-lint) client-lint $(call with,go node,go-lint) $(call with,java,java-lint) clippy script-lint ## Every format, lint and type check.
+	$(call with,python,scripts/version.py --check)
+
+script-lint:
+	scripts/lint.sh
+	sha256sum --check --quiet tests/compat/SHA256SUMS
+
+fmt: ## Check Rust formatting; `cargo fmt` fixes it.
+	@$(needs) build rustfmt
+	cargo fmt --all --check
+
+layers: ## Check the dependencies between modules.
+	@scripts/check-layers.sh --self-test
+	@scripts/check-layers.sh
+	@$(call with,python,$(needs) python && scripts/check_cycles.py src clients/rust/src)
+
+rules: target/checked/rules ## Check and test the alert rules.
+
+# A file in target/checked records that a slow check has passed, so that it runs again only after a change.
+target/checked/rules: Makefile mk/lint.mk $(wildcard deploy/observability/alerts*.yaml)
+	@$(needs) promtool
+	promtool check rules deploy/observability/alerts.yaml
+	promtool test rules deploy/observability/alerts_test.yaml
+	@mkdir -p $(@D) && touch $@
+
+proto-lint: typescript-client ## Lint the wire contract and compare it with the released ones.
+	$(buf) lint proto
+	scripts/generate-clients.sh rust --check
+	$(buf) breaking proto --against tests/compat/v1/contract.binpb
+	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
+	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
+	$(buf) breaking proto --against tests/compat/v4/contract.binpb.gz
+
+client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript and Python clients, and check their stubs.
+
+typescript-lint: typescript-client
+	scripts/generate-clients.sh typescript --check
+	cd clients/typescript && npm run --silent lint
+	scripts/examples-needs.sh --no-build
+	cd examples && ../clients/typescript/node_modules/.bin/biome check queue-bullmq
+	clients/typescript/node_modules/.bin/tsc --project examples/queue-bullmq
+
+python-lint: python-client
+	scripts/generate-clients.sh python --check
+	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/distant benches/uncertain benches/gateway benches/record-layout examples/reconcile scripts
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/once examples/election/candidate.py examples/exactly-once/worker.py
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/checkout
+
+go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
+	CGO_ENABLED=0 scripts/generate-clients.sh go --check
+	gofmt -d $(go-modules)
+	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && for module in $(go-modules); do \
+		(cd $$module && go vet work && $$staticcheck work) || exit; done
+
+java-lint: target/checked/java ## Check the Java code's format, and build it with Error Prone; `mvn spotless:apply` formats it.
+
+# Directories are prerequisites too, so that removing a source file or Maven's output also counts as a change.
+target/checked/java: Makefile mk/lint.mk $(shell find clients/java benches/compare/java proto -name target -prune -o -print)
+	@$(needs) java
+	$(mvn) --activate-profiles lint,bench -DskipTests clean package
+	clients/java/conformance/run.sh Training
+	@mkdir -p $(@D) && touch $@
+
+clippy: ## Lint the Rust code.
+	@$(needs) build clippy
+	cargo clippy $(workspace) --all-targets -- -D warnings
+
+deny: ## Check the dependencies: licences, bans, sources, advisories.
+	@$(needs) cargo-deny
+	scripts/check-dependencies.sh

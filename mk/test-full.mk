@@ -1,0 +1,136 @@
+# `make test-full`, its parts, and the fuzzers.
+
+# The Cargo profile for `make test-full` and its parts. PROFILE=dev reuses the build of `make test`.
+PROFILE ?= release-test
+# For `make fuzz`: one of fuzz/targets, and how long each runs.
+FUZZER ?=
+SECONDS ?= 60
+# For `make test-robustness`: redis-7, redis-8 or valkey, and the seed of an earlier run.
+STORE ?= redis-8
+SEED ?=
+
+full := --cargo-profile $(PROFILE)
+pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
+stores := test-redis-7 test-redis-8 test-valkey
+
+test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
+	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-go test-java test-newest test-examples test-install $(stores) test-cluster test-model test-robustness \
+		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
+
+test-go: test-needs ## The Go client's own tests, and its Stripe recipe. GOTOOLCHAIN selects another Go release.
+	@$(needs) go
+	cargo test $(workspace) --no-run
+	$(test-go-client)
+	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && cd clients/go && $$staticcheck -tags stripe ./internal/effects/...
+	$(on-debug-binary) CGO_ENABLED=0 go -C clients/go test -count 1 -tags stripe -run Stripe ./internal/effects
+
+test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 3.5.
+	@$(needs) java
+	cargo test $(workspace) --no-run
+	$(on-debug-binary) $(mvn) --activate-profiles boot4 clean test
+	$(on-debug-binary) $(mvn) clean test
+
+test-stress: test-needs all-clients ## Floods, storms and long histories.
+	$(nextest) stress $(full)
+
+test-kills: test-needs all-clients ## Kill the checkout services of all languages 1,000 times, or KILLS times, and count their effects.
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	RUST_CHECKOUT=target/$(PROFILE:dev=debug)/claimlock-rust-checkout $(pytest-on-binary) tests/system/effects/test_kills.py
+
+test-matrix: test-needs all-clients ## The remaining conformance cases for every client variant.
+	$(nextest) matrix $(full)
+
+test-examples: test-needs clients ## Run the examples and check their results.
+	@$(needs) c++ php
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock scripts/check-examples.sh
+
+test-install: test-install-clients test-install-rust ## Install every package in dist/ outside the checkout and make a first claim.
+
+test-install-clients: test-needs dist ## The archive, the chart, and the Debian, npm, Python, Go and Maven packages.
+	@$(needs) go fakeroot
+	CI=true $(pytest) tests/system/install --ignore tests/system/install/test_rust.py -k '$(TEST)'
+
+test-install-rust: dist ## The crates.
+	@$(needs) redis-server
+	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/system/install/test_rust.py -k '$(TEST)'
+
+test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Connect's client and Chromium.
+	@$(needs) php chromium
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	$(pytest-on-binary) tests/system/http_clients -k '$(TEST)'
+
+test-console: console-needs ## Use the web console in Chromium.
+	$(pytest-on-binary) tests/system/console
+
+screenshot: console-needs ## Take docs/images/console.png.
+	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock PYTHONPATH=tests/system/effects clients/python/.venv/bin/python tests/system/console/test_console.py
+
+console-needs: test-needs clients
+	@$(needs) chromium
+	clients/python/.venv/bin/python -m pip install --quiet playwright==1.66.1
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+
+test-proxies: test-needs clients ## Restart replicas under load behind nginx, HAProxy and Traefik.
+	@$(needs) nginx haproxy traefik
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	$(pytest-on-binary) tests/system/proxies -k '$(TEST)'
+
+test-images: test-needs clients ## Build and run both images, which needs root; check the Compose file and systemd unit.
+	@$(needs) docker-compose systemd-analyze
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	$(pytest-on-binary) tests/system/deploy/test_compose.py tests/system/deploy/test_systemd.py
+	@if [ "$$(id -u)" = 0 ]; then \
+		$(needs) buildah && $(pytest-on-binary) tests/system/deploy/test_images.py; \
+	else echo 'SKIPPED tests/system/deploy/test_images.py: buildah and debootstrap need root'; fi
+
+test-helm: test-needs clients ## Install the chart on a Kubernetes API server, and run the binary as its pods describe.
+	@$(needs) etcd kubernetes
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/system/deploy/test_helm.py -k '$(TEST)'
+
+test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey.
+	@$(needs) $*
+	PATH="$(TOOLS_DIR)/$*/server:$$PATH" $(nextest) store $(full) $(TEST)
+
+test-cluster: test-needs ## The server's behaviour tests on Redis Cluster.
+	$(nextest) cluster $(full)
+
+test-model: ## Model-check the lock quorum, and replay the model against its scripts.
+	@$(needs) build redis-server faketime cargo-nextest spin
+	tests/spin/search.sh
+	$(nextest) ignored-model $(full)
+
+test-robustness: go-stubs target/released/01565665/claimlock ## Check histories under faults on every topology, and print the results.
+	@$(needs) build postgresql faketime $(STORE)
+	npm ci --prefix tests/robustness/redlock --ignore-scripts --no-audit --no-fund
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	PATH="$(TOOLS_DIR)/$(STORE)/server:$$PATH" CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock \
+		CLAIMLOCK_0_4_0_BIN=$(CURDIR)/target/released/01565665/claimlock \
+		$(go) test -timeout 55m -parallel $(or $(JOBS),4) -run '$(TEST)' $(if $(SEED),-seed $(SEED))
+
+test-newest: test-needs all-clients ## Run the adapters' tests on each framework's newest release.
+	cargo test $(workspace) --no-run
+	for script in tests/newest/$(TEST)*.sh; do $(on-debug-binary) $$script || exit; done
+
+test-workspaces: ## Check that the fuzzers and benchmark baselines, which are separate Cargo workspaces, compile.
+	@$(needs) build c++
+	cargo check --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
+	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
+
+test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission to mount.
+	@if unshare --mount mount -t tmpfs probe /mnt; then \
+		unshare --mount $(nextest) ignored-disk-full $(full); \
+	else echo 'SKIPPED test-disk-full: this user cannot mount a tmpfs'; fi
+
+doc: clients ## Build the API documentation in every language; warnings are errors.
+	@$(needs) build
+	RUSTDOCFLAGS='-D warnings' cargo doc $(workspace) --no-deps --document-private-items
+	cd clients/typescript && npm run --silent doc
+	clients/python/.venv/bin/python -W error::UserWarning -m pdoc --output-directory target/doc/python claimlock \
+		claimlock.testing claimlock.asgi claimlock.fastapi claimlock.django claimlock.wsgi claimlock.flask \
+		claimlock.celery claimlock.http.options '!claimlock.v1'
+
+fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
+	@$(needs) build c++ cargo-fuzz
+	scripts/fuzz.sh $(SECONDS) $(FUZZER)
