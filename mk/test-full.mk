@@ -10,12 +10,16 @@ STORE ?= redis-8
 SEED ?=
 
 full := --cargo-profile $(PROFILE)
-pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
+full-dir := $(CURDIR)/target/$(PROFILE:dev=debug)
+pytest-on-binary := CI=true CLAIMLOCK_BIN=$(full-dir)/claimlock $(pytest)
 stores := test-redis-7 test-redis-8 test-valkey
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
 	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-go test-java test-newest test-examples test-install $(stores) test-cluster test-model test-robustness \
 		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
+
+full-binaries: test-needs
+	cargo test $(workspace) --profile $(PROFILE) --no-run
 
 test-go: test-needs ## The Go client's own tests, and its Stripe recipe. GOTOOLCHAIN selects another Go release.
 	@$(needs) go
@@ -33,17 +37,15 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 test-stress: test-needs all-clients ## Floods, storms and long histories.
 	$(nextest) stress $(full)
 
-test-kills: test-needs all-clients ## Kill the checkout services of all languages 1,000 times, or KILLS times, and count their effects.
-	cargo test $(workspace) --profile $(PROFILE) --no-run
-	RUST_CHECKOUT=target/$(PROFILE:dev=debug)/claimlock-rust-checkout $(pytest-on-binary) tests/system/effects/test_kills.py
+test-kills: full-binaries all-clients ## Kill the checkout services of all languages 1,000 times, or KILLS times, and count their effects.
+	RUST_CHECKOUT=$(full-dir)/claimlock-rust-checkout $(pytest-on-binary) tests/system/effects/test_kills.py
 
 test-matrix: test-needs all-clients ## The remaining conformance cases for every client variant.
 	$(nextest) matrix $(full)
 
-test-examples: test-needs clients ## Run the examples and check their results.
+test-examples: full-binaries clients ## Run the examples and check their results.
 	@$(needs) c++ php
-	cargo test $(workspace) --profile $(PROFILE) --no-run
-	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock scripts/check-examples.sh
+	CLAIMLOCK_BIN=$(full-dir)/claimlock scripts/check-examples.sh
 
 test-install: test-install-clients test-install-rust ## Install every package in dist/ outside the checkout and make a first claim.
 
@@ -55,38 +57,33 @@ test-install-rust: dist ## The crates.
 	@$(needs) redis-server
 	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/system/install/test_rust.py -k '$(TEST)'
 
-test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Connect's client and Chromium.
+test-http-clients: full-binaries clients ## Call the HTTP API from curl, PHP, Connect's client and Chromium.
 	@$(needs) php chromium
-	cargo test $(workspace) --profile $(PROFILE) --no-run
 	$(pytest-on-binary) tests/system/http_clients -k '$(TEST)'
 
 test-console: console-needs ## Use the web console in Chromium.
 	$(pytest-on-binary) tests/system/console
 
 screenshot: console-needs ## Take docs/images/console.png.
-	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock PYTHONPATH=tests/system/effects clients/python/.venv/bin/python tests/system/console/test_console.py
+	CLAIMLOCK_BIN=$(full-dir)/claimlock PYTHONPATH=tests/system/effects clients/python/.venv/bin/python tests/system/console/test_console.py
 
-console-needs: test-needs clients
+console-needs: full-binaries clients
 	@$(needs) chromium
 	clients/python/.venv/bin/python -m pip install --quiet playwright==1.66.1
-	cargo test $(workspace) --profile $(PROFILE) --no-run
 
-test-proxies: test-needs clients ## Restart replicas under load behind nginx, HAProxy and Traefik.
+test-proxies: full-binaries clients ## Restart replicas under load behind nginx, HAProxy and Traefik.
 	@$(needs) nginx haproxy traefik
-	cargo test $(workspace) --profile $(PROFILE) --no-run
 	$(pytest-on-binary) tests/system/proxies -k '$(TEST)'
 
-test-images: test-needs clients ## Build and run both images, which needs root; check the Compose file and systemd unit.
+test-images: full-binaries clients ## Build and run both images, which needs root; check the Compose file and systemd unit.
 	@$(needs) docker-compose systemd-analyze
-	cargo test $(workspace) --profile $(PROFILE) --no-run
 	$(pytest-on-binary) tests/system/deploy/test_compose.py tests/system/deploy/test_systemd.py
 	@if [ "$$(id -u)" = 0 ]; then \
 		$(needs) buildah && $(pytest-on-binary) tests/system/deploy/test_images.py; \
 	else echo 'SKIPPED tests/system/deploy/test_images.py: buildah and debootstrap need root'; fi
 
-test-helm: test-needs clients ## Install the chart on a Kubernetes API server, and run the binary as its pods describe.
+test-helm: full-binaries clients ## Install the chart on a Kubernetes API server, and run the binary as its pods describe.
 	@$(needs) etcd kubernetes
-	cargo test $(workspace) --profile $(PROFILE) --no-run
 	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/system/deploy/test_helm.py -k '$(TEST)'
 
 test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey.
@@ -101,11 +98,10 @@ test-model: ## Model-check the lock quorum, and replay the model against its scr
 	tests/spin/search.sh
 	$(nextest) ignored-model $(full)
 
-test-robustness: go-stubs target/released/01565665/claimlock ## Check histories under faults on every topology, and print the results.
-	@$(needs) build postgresql faketime $(STORE)
+test-robustness: full-binaries go-stubs target/released/01565665/claimlock ## Check histories under faults on every topology, and print the results.
+	@$(needs) $(STORE)
 	npm ci --prefix tests/robustness/redlock --ignore-scripts --no-audit --no-fund
-	cargo test $(workspace) --profile $(PROFILE) --no-run
-	PATH="$(TOOLS_DIR)/$(STORE)/server:$$PATH" CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock \
+	PATH="$(TOOLS_DIR)/$(STORE)/server:$$PATH" CLAIMLOCK_BIN=$(full-dir)/claimlock \
 		CLAIMLOCK_0_4_0_BIN=$(CURDIR)/target/released/01565665/claimlock \
 		$(go) test -timeout 55m -parallel $(or $(JOBS),4) -run '$(TEST)' $(if $(SEED),-seed $(SEED))
 
