@@ -22,8 +22,8 @@ from google.protobuf import json_format
 
 import claimlock
 from claimlock import Claimlock, NoEffect, Request, Response, outcome
-from claimlock._core.job import Job
-from claimlock._core.loss import CLOSED
+from claimlock._core.lease.loss import CLOSED
+from claimlock._core.util.job import Job
 from claimlock.v1 import coordination_pb2 as pb
 
 Answer = dict[str, Any]

@@ -16,7 +16,7 @@ from starlette.routing import Route
 from starlette.testclient import TestClient
 
 from claimlock import AsyncClaim, CallFailed, Claimlock, LeaseLost, Loss, LossReason, Request, outcome
-from claimlock._core import failure
+from claimlock._core.transport import failure
 from claimlock.asgi import IdempotencyMiddleware
 from claimlock.http import Event
 

@@ -6,7 +6,9 @@ import socket
 import pytest
 
 from claimlock import Claimlock, Request
-from claimlock._core import channel, event_loop, keep_alive, transport
+from claimlock._core.lease import keep_alive
+from claimlock._core.transport import channel, transport
+from claimlock._core.util import event_loop
 from claimlock.v1 import coordination_pb2 as pb
 
 from .conftest import eventually
@@ -42,7 +44,7 @@ def test_second_connection_refused(claimlock_proxy, name, monkeypatch) -> None:
     monkeypatch.setattr(keep_alive, "_RESPONSE_TIMEOUT", 3600)
     monkeypatch.setattr(channel, "_CONNECT_TIME", 3600)
     monkeypatch.setattr(transport, "_SHARE_FOR", 3600)
-    monkeypatch.setattr("claimlock._core.call.ATTEMPT_TIMEOUT", 3600)
+    monkeypatch.setattr("claimlock._core.transport.call.ATTEMPT_TIMEOUT", 3600)
     with Claimlock(claimlock_proxy.endpoint, call_timeout=60) as client:
         client.claim(pb.ClaimRequest(key=name))
         claimlock_proxy._listener.shutdown(socket.SHUT_RDWR)

@@ -14,8 +14,8 @@ import pytest
 from google.protobuf import duration_pb2
 
 from claimlock import CallFailed, Claimlock, LockHeld
-from claimlock._core import channel, endpoints
-from claimlock._core.keep_alive import _EndReason
+from claimlock._core.lease.keep_alive import _EndReason
+from claimlock._core.transport import channel, endpoints
 from claimlock.testing import Proxy, start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 from claimlock.v1 import coordination_pb2_grpc

@@ -7,7 +7,8 @@ from google.protobuf import any_pb2, duration_pb2
 from google.rpc import error_details_pb2, status_pb2
 
 from claimlock import CallFailed, ErrorKind, Invalid
-from claimlock._core import failure, keep_alive
+from claimlock._core.lease import keep_alive
+from claimlock._core.transport import failure
 
 
 def of(code: str, text: str = "", reason: str = "", **details: object) -> CallFailed:

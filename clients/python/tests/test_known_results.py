@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from claimlock import AsyncClaimlock, CallFailed, Claim, Claimlock, Request, Response, outcome
-from claimlock._core import completion_retry
+from claimlock._core.idempotency import completion_retry
 from claimlock.http.client_adapter import complete_later
 from claimlock.testing import Proxy, Service
 

@@ -81,7 +81,7 @@ def test_end_on_close_clean_release(claimlock_client: Claimlock, client: Claimlo
 
 
 def test_idle_stream_closes(monkeypatch: pytest.MonkeyPatch, client: Claimlock, name: str) -> None:
-    from claimlock._core import keep_alive
+    from claimlock._core.lease import keep_alive
 
     monkeypatch.setattr(keep_alive, "_IDLE_TIMEOUT", 0.1)
     for _ in range(2):

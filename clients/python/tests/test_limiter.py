@@ -4,8 +4,8 @@ import math
 import pytest
 
 from claimlock import Claimlock, DeadlineExceeded, ErrorKind, Request, Unavailable
-from claimlock._core import failure
-from claimlock._core.limiter import Limiter, sheds_at_once
+from claimlock._core.transport import failure
+from claimlock._core.transport.limiter import Limiter, sheds_at_once
 from claimlock.http.client_adapter import AsyncAdapter, BlockingAdapter
 
 

@@ -21,7 +21,8 @@ from claimlock import (
     Unavailable,
     outcome,
 )
-from claimlock._core import acquisition, failure
+from claimlock._core.lease import acquisition
+from claimlock._core.transport import failure
 from claimlock.testing import Proxy, Service, start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from claimlock import Claimlock, Request
-from claimlock._core import channel, lease, poller
+from claimlock._core.lease import lease
+from claimlock._core.transport import channel, poller
 from claimlock.asgi import IdempotencyMiddleware
 from claimlock.testing import Proxy
 from claimlock.v1 import coordination_pb2 as pb
@@ -114,7 +115,7 @@ def test_fork_unparks_poller(claimlock_service, name) -> None:
         claimlock_service,
         name,
         """
-        from claimlock._core import poller
+        from claimlock._core.transport import poller
         from claimlock.v1 import coordination_pb2 as pb
         poller._IDLE_TIMEOUT = 3600
         holder, client = Claimlock(endpoint), Claimlock(endpoint)

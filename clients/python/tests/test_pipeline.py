@@ -18,7 +18,7 @@ from google.protobuf import duration_pb2
 from google.rpc import code_pb2
 
 from claimlock import AsyncClaimlock, CallFailed, Claimlock
-from claimlock._core import pipeline
+from claimlock._core.transport import pipeline
 from claimlock.testing import Service, start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 from claimlock.v1 import coordination_pb2_grpc

@@ -303,7 +303,7 @@ def test_waiter_connections_survive_fork(claimlock_service: Service, name: str) 
         claimlock_service,
         name,
         """
-        from claimlock._core import transport
+        from claimlock._core.transport import transport
         # Simulates thousands of waiters.
         transport._MAX_PRIMARY_WAITERS = transport._MAX_WAITERS = 1
         client = Claimlock(endpoint)

@@ -17,8 +17,8 @@ import psycopg
 from celery import Celery
 
 from claimlock import CallPending, Request, Resumable, Resumed, UsageError
-from claimlock._core.coroutines import block
-from claimlock._core.deferred import resolve
+from claimlock._core.effects.coroutines import block
+from claimlock._core.util.deferred import resolve
 
 from .test_step_drivers import RESULT, anyio_backend, app, db, entered, with_django  # noqa: F401
 from .test_step_recipes import BLOCKS

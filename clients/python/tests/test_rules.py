@@ -13,10 +13,10 @@ from datetime import timedelta
 import pytest
 
 from claimlock import Loss, LossReason, Unavailable
-from claimlock._core import failure, wire
-from claimlock._core.call import Backoff, RetryBudget, attempt_deadline
-from claimlock._core.lease import LeaseEvents, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
-from claimlock._core.loss import LossState
+from claimlock._core.lease.lease import LeaseEvents, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
+from claimlock._core.lease.loss import LossState
+from claimlock._core.transport import failure, wire
+from claimlock._core.transport.call import Backoff, RetryBudget, attempt_deadline
 from claimlock.v1 import coordination_pb2 as pb
 
 LEASE = 0.15

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from claimlock import AsyncClaimlock, BadSettings, Claimlock, Settings
-from claimlock._core.transport import ChannelConfig
+from claimlock._core.transport.transport import ChannelConfig
 
 from .conftest import eventually
 

@@ -29,10 +29,10 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from claimlock import CallPending, ClaimlockError, InFlight, LeaseLost, LockMode, Mismatch, Request, UsageError
-from claimlock._core import drivers
-from claimlock._core.coroutines import block
-from claimlock._core.database import Database
-from claimlock._core.deferred import resolve
+from claimlock._core.effects import drivers
+from claimlock._core.effects.coroutines import block
+from claimlock._core.effects.database import Database
+from claimlock._core.util.deferred import resolve
 
 from .test_readme import run as run_readme
 
@@ -352,7 +352,7 @@ async def test_callback_outlives_its_transaction(async_claimlock_client, db, sha
 )
 async def test_asyncpg_sibling_fails(async_claimlock_client, postgres, db, name, kind, when, how, monkeypatch):
     if kind == "unguarded":
-        monkeypatch.setattr("claimlock._core.asyncpg_guard._attach", Mock())
+        monkeypatch.setattr("claimlock._core.effects.asyncpg_guard._attach", Mock())
     fail, resume, steps = asyncio.Event(), asyncio.Event(), []
 
     async def order(_):
@@ -449,7 +449,9 @@ async def test_unobserved_django_writes(app, db, name, earlier, use, monkeypatch
         "nothing": int,
         "no rows": lambda: groups.filter(pk=0).update(name=""),
         "read": lambda: groups.select_for_update().get(),
-        "failed check": lambda: monkeypatch.setattr("claimlock._core.write_marker._WRITTEN_TABLES", "SELECT 1 / 0"),
+        "failed check": lambda: monkeypatch.setattr(
+            "claimlock._core.idempotency.write_marker._WRITTEN_TABLES", "SELECT 1 / 0"
+        ),
         "driver": lambda: app.pool.connection.execute(INSERT, [name]),
         "function": lambda: groups.annotate(put=Func(function="put", output_field=IntegerField())).get(),
     }

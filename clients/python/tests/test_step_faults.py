@@ -28,9 +28,9 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool, PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from claimlock import NOT_FOUND, CallPending, Claimlock, Request, UsageError
-from claimlock._core import late_writes
-from claimlock._core.database import Database
-from claimlock._core.deferred import resolve
+from claimlock._core.effects import late_writes
+from claimlock._core.effects.database import Database
+from claimlock._core.util.deferred import resolve
 from claimlock.fastapi import Claimed, idempotent_route
 
 from .shared.harness import free_port, until
@@ -330,7 +330,7 @@ async def test_cut_before_the_result(shop, postgres, db, kind):
 async def test_unfinished_withdrawal(shop, claimlock_service, postgres, db, after, kind, ending, caplog, monkeypatch):
     """Another transaction locks the table, so each try fails."""
     if ending == "expiry":
-        monkeypatch.setattr("claimlock._core.completion_retry.GIVE_UP_AFTER", 0.1)
+        monkeypatch.setattr("claimlock._core.idempotency.completion_retry.GIVE_UP_AFTER", 0.1)
 
     async def lock_and_cut(query):
         db.execute("BEGIN; LOCK TABLE claimlock_effects IN EXCLUSIVE MODE")
@@ -373,7 +373,7 @@ async def test_schema_1(shop, postgres, db, after, kind, function, caplog):
 async def test_result_on_a_starved_pool(shop, postgres, kind, monkeypatch):
     """The handler's own connection may be the one that it waits for, so the result moves to the background."""
     for limit in ("call_step.DEADLOCK_TIMEOUT", "call_step._RECORD_FOR", "late_writes.DEADLOCK_TIMEOUT"):
-        monkeypatch.setattr(f"claimlock._core.{limit}", 0.1)
+        monkeypatch.setattr(f"claimlock._core.effects.{limit}", 0.1)
     async with opened(kind, postgres) as (pool, hold, _):
         async with AsyncExitStack() as held:
             take = held.enter_async_context if "async" in kind else held.enter_context

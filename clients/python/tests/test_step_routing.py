@@ -65,7 +65,7 @@ def test_routed_write_is_refused(claimlock_client, engines, db, name, routing, w
 
 def test_control(claimlock_client, engines, db, name, monkeypatch):
     """Without the refusal, the write survives the loss of the record's connection, and the retry repeats it."""
-    monkeypatch.setattr("claimlock._core.routing_guard.SessionGuard.watch", lambda *_: None)
+    monkeypatch.setattr("claimlock._core.effects.routing_guard.SessionGuard.watch", lambda *_: None)
     for _ in range(2):
         with claimlock_client.begin(Request(name)).claim as claim, routing_session("get_bind", *engines) as session:
             claim.once(session, "order", lambda tx: tx.add(Order(key=name)))

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf import duration_pb2
 
 from claimlock import Claimlock, Settings, Unavailable
-from claimlock._core.tls import TlsFiles
+from claimlock._core.transport.tls import TlsFiles
 from claimlock.testing import start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 

@@ -19,6 +19,16 @@ cp -R "$root/clients/python/src" "$copy/clients/python"
 # The tests of steps start PostgreSQL with the release's application schema.
 ln -s "$source"/{src,tests} "$copy"
 
+# The tests use private modules that have since moved from _core into its subpackages. Each import gets its own statement
+# first. A path holds @ until the end, so that it is not rewritten again when a subpackage is named after a module.
+moves=':split; s/(from claimlock\._core import )(\w+), /\1\2; \1/; t split'
+for file in "$root"/clients/python/src/claimlock/_core/*/[a-z]*.py; do
+    module=$(basename "$file" .py) package=$(basename "${file%/*}")
+    [[ -f $source/clients/python/src/claimlock/_core/$module.py ]] || continue
+    moves+="; s/claimlock\._core(\.| import )$module\b/claimlock._core@$package\1$module/g"
+done
+sed -Ei "$moves; s/_core@/_core./g" "$copy"/clients/python/tests/*.py
+
 exceptions=()
 while read -r releases test; do
     [[ $releases == *"$release"* ]] || continue

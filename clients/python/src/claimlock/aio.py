@@ -11,11 +11,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from . import outcome
-from ._core import deferred, election, group, idempotency, steps
-from ._core.call_step import CallStep
-from ._core.cancel_on_loss import CancelOnLoss
+from ._core import election, group
 from ._core.client import Core
+from ._core.effects import steps
+from ._core.effects.call_step import CallStep
 from ._core.handles import ClaimCore, HandleRef, LockCore
+from ._core.idempotency import idempotency
+from ._core.lease.cancel_on_loss import CancelOnLoss
+from ._core.util import deferred
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
 from .settings import Settings

@@ -27,9 +27,11 @@ from celery.exceptions import Ignore, Retry, TaskPredicate
 from celery.signals import worker_process_shutdown
 
 from . import outcome
-from ._core import deferred, runtime, transaction
-from ._core.arguments import Call, Function, Spelling, Text
+from ._core import runtime
 from ._core.effect import Entry, NotStarted, confine, refused_by
+from ._core.idempotency import transaction
+from ._core.idempotency.arguments import Call, Function, Spelling, Text
+from ._core.util import deferred
 from ._values import results
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .client import Claim, Claimlock, HeldLock

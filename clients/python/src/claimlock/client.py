@@ -11,11 +11,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from . import outcome
-from ._core import deferred, election, group, idempotency, steps, transaction
-from ._core.call_step import CallStep
+from ._core import election, group
 from ._core.client import Core
-from ._core.coroutines import block
+from ._core.effects import steps
+from ._core.effects.call_step import CallStep
+from ._core.effects.coroutines import block
 from ._core.handles import ClaimCore, HandleRef, LockCore
+from ._core.idempotency import idempotency, transaction
+from ._core.util import deferred
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
 from .settings import Settings

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
-from ._core import deferred
-from ._core.arguments import Call, Function
-from ._core.arguments import Text as Text
 from ._core.client import Core
 from ._core.effect import Entry
+from ._core.idempotency.arguments import Call, Function
+from ._core.idempotency.arguments import Text as Text
+from ._core.util import deferred
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .aio import AsyncClaimlock
 from .client import Claimlock

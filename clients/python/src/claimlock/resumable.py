@@ -8,11 +8,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
-from ._core import deferred, wire
-from ._core.coroutines import block
-from ._core.database import Database
-from ._core.resumable import FunctionStep, resume_next
-from ._core.run import Run
+from ._core.effects.coroutines import block
+from ._core.effects.database import Database
+from ._core.effects.resumable import FunctionStep, resume_next
+from ._core.effects.run import Run
+from ._core.transport import wire
+from ._core.util import deferred
 from .aio import AsyncClaim
 from .client import Claim
 from .errors import UsageError

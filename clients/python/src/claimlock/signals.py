@@ -9,7 +9,7 @@ from .errors import Loss, LossReason
 from .request import Duration
 
 if TYPE_CHECKING:
-    from ._core.loss import LossState
+    from ._core.lease.loss import LossState
 
 __all__ = ["AsyncLossSignal", "LossSignal"]
 

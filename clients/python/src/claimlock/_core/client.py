@@ -15,14 +15,16 @@ from ..errors import BadSettings, CallFailed, LeaseLost, LockHeld
 from ..request import Duration, LockRequest, Request
 from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
-from . import acquisition, failure, runtime, wire
-from .acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
-from .call import ACQUISITIONS
+from . import runtime
 from .connection import Connection
 from .handles import ClaimCore, HandleRef, LockCore, release_of, rollback_request
-from .limiter import CancelledUnsent
-from .loss import lease_lost
-from .transport import ChannelConfig
+from .lease import acquisition
+from .lease.acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
+from .lease.loss import lease_lost
+from .transport import failure, wire
+from .transport.call import ACQUISITIONS
+from .transport.limiter import CancelledUnsent
+from .transport.transport import ChannelConfig
 
 T = TypeVar("T")
 A = TypeVar("A", bound=Message)

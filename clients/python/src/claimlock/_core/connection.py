@@ -8,11 +8,13 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..errors import CallFailed
-from . import call, late_writes, runtime
-from .keep_alive import KeepAlive
-from .loss import CLOSED
-from .pipeline import Pipeline
-from .transport import RENEWALS, ChannelConfig, Transport
+from . import runtime
+from .effects import late_writes
+from .lease.keep_alive import KeepAlive
+from .lease.loss import CLOSED
+from .transport import call
+from .transport.pipeline import Pipeline
+from .transport.transport import RENEWALS, ChannelConfig, Transport
 
 if TYPE_CHECKING:
     from .handles import Held

@@ -16,11 +16,12 @@ from ..errors import ClaimlockError, DeadlineExceeded, Forbidden, Invalid, Unaut
 from ..outcome import Leader
 from ..request import Duration, LockRequest
 from ..v1 import coordination_pb2 as pb
-from . import clock, deferred, failure, stream, wire
-from .call import Backoff, log
 from .client import Core, CoroutineFactory, T
 from .handles import HandleRef, LockCore
-from .loss import CLOSED
+from .lease.loss import CLOSED
+from .transport import failure, stream, wire
+from .transport.call import Backoff, log
+from .util import clock, deferred
 
 ErrorCallback = Callable[[Exception], object]
 # Durations are in seconds. A term that outlasts the maximum backoff resets it.

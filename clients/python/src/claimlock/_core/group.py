@@ -9,11 +9,12 @@ from typing import Any
 
 from ..errors import LeaseLost, Loss
 from ..request import Duration, LockRequest
-from . import clock, wire
-from .cancel_on_loss import CancelOnLoss
 from .client import Core, CoroutineFactory
 from .handles import HandleRef, LockCore
-from .loss import CLOSED, LossState
+from .lease.cancel_on_loss import CancelOnLoss
+from .lease.loss import CLOSED, LossState
+from .transport import wire
+from .util import clock
 
 Resources = Iterable[str | LockRequest]
 _MAX_RESOURCES = 64

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, LossReason, UsageError, WrongProcess
 from ..request import Duration, Effect, Response
 from ..v1 import coordination_pb2 as pb
-from . import completion_retry, failure, wire
 from .effect import Work
-from .keep_alive import Lease, StreamRenewal
-from .lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
-from .loss import CLOSED, LossState, lease_lost
-from .step_log import StepLog, Use
+from .effects.step_log import StepLog, Use
+from .idempotency import completion_retry
+from .lease.keep_alive import Lease, StreamRenewal
+from .lease.lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
+from .lease.loss import CLOSED, LossState, lease_lost
+from .transport import failure, wire
 
 if TYPE_CHECKING:
     from .connection import Connection

@@ -21,10 +21,11 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from . import green, stream
-from .event_loop import EventLoop
-from .forks import can_fork
-from .job import Job
+from .transport import stream
+from .util import green
+from .util.event_loop import EventLoop
+from .util.forks import can_fork
+from .util.job import Job
 
 T = TypeVar("T")
 log = logging.getLogger("claimlock")

@@ -7,7 +7,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from .._core import wire
+from .._core.transport import wire
 from ..request import Request
 from . import codecs
 

@@ -19,7 +19,7 @@ import zlib
 from typing import Any
 from weakref import WeakValueDictionary
 
-from .._core import wire
+from .._core.transport import wire
 from ..errors import ResponseGone
 from ..request import Response
 from . import codecs

@@ -8,10 +8,10 @@ from collections.abc import Awaitable
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
-from .._core import failure
-from .._core.acquisition import new_token
 from .._core.client import Core
 from .._core.connection import Connection
+from .._core.lease.acquisition import new_token
+from .._core.transport import failure
 from ..errors import CallFailed, ErrorKind
 from ..request import Request
 from ..v1 import coordination_pb2 as pb

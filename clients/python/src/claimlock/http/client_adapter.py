@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
 from .._core.client import Core, CoroutineFactory
-from .._core.limiter import sheds_at_once
+from .._core.transport.limiter import sheds_at_once
 from ..aio import AsyncClaim, AsyncClaimlock
 from ..client import Claim, Claimlock
 from ..errors import LeaseLost, Loss

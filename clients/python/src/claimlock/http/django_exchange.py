@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
-from .._core.transaction import open_transactions
+from .._core.idempotency.transaction import open_transactions
 from .client_adapter import run
 from .django_request import read_body, rewind_body, target
 from .django_response import AsgiInterface, ServerInterface, django_response, on_close, settle

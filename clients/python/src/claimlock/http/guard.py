@@ -15,10 +15,11 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic, NoReturn, TypeVar
 
 from .. import outcome
-from .._core import transaction, wire
 from .._core.effect import refused_by
-from .._core.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
-from .._core.step_log import CONFLICTS, RETRY_AFTER
+from .._core.effects.step_log import CONFLICTS, RETRY_AFTER
+from .._core.idempotency import transaction
+from .._core.transport import wire
+from .._core.transport.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
 from ..client import Claim
 from ..errors import CallFailed, CallPending, ClaimlockError, ErrorKind, Loss, Mismatch
 from ..request import Effect, OnLeaseOver, Request, Response

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from .._core.stream import wake
+from .._core.transport.stream import wake
 
 T = TypeVar("T")
 

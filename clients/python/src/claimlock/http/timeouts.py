@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from .._core.deferred import is_async
+from .._core.util.deferred import is_async
 from ..aio import AsyncClaim
 from ..client import Claim
 from ..errors import CallFailed, ClaimlockError

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, overload
 
-from .._core import deferred
+from .._core.effects.run import Run, encode_input
+from .._core.effects.steps import decode, encode
 from .._core.handles import step_reference
-from .._core.run import Run, encode_input
-from .._core.steps import decode, encode
+from .._core.util import deferred
 from ..errors import NoEffect, UsageError
 from ..resumable import Resumable
 from ..steps import NotFound

@@ -7,7 +7,7 @@ import itertools
 import threading
 from collections.abc import Iterator
 
-from .._core import acquisition
+from .._core.lease import acquisition
 
 __all__ = ["fixed_tokens"]
 

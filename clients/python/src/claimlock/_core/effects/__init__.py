@@ -1,0 +1,1 @@
+"""Steps, which are recorded in the application's database."""

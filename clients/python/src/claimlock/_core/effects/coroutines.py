@@ -1,0 +1,55 @@
+"""Runs a step's coroutines on the caller's side: in its thread with a blocking driver, otherwise on its loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from ..util.clock import monotonic
+
+T = TypeVar("T")
+
+# The event loop keeps only weak references to tasks.
+_tasks: set[asyncio.Task[Any]] = set()
+
+
+def block(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that never suspends, because its driver blocks."""
+    try:
+        work.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    raise AssertionError("a blocking step suspended")
+
+
+async def sleep(seconds: float, *, is_async: bool) -> None:
+    if is_async:
+        await asyncio.sleep(seconds)
+    else:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+
+def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Starts a task that may outlive its caller, in which case its error is discarded."""
+    task = asyncio.create_task(work)
+    _tasks.add(task)
+    task.add_done_callback(_forget)
+    return task
+
+
+def _forget(task: asyncio.Task[Any]) -> None:
+    _tasks.discard(task)
+    if not task.cancelled():
+        task.exception()
+
+
+async def linger(task: asyncio.Task[Any], seconds: float) -> None:
+    """Lets a cancelled caller wait for a task. An AnyIO cancel scope cancels the caller again at every await."""
+    deadline = monotonic() + seconds
+    while not task.done() and (left := deadline - monotonic()) > 0:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.wait([task], timeout=left)

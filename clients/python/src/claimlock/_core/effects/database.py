@@ -1,0 +1,134 @@
+"""Runs a step's statements on the application's connection or pool, and maps their errors."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import json
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from ...errors import ClaimlockError, InFlight, LeaseLost, Loss, LossReason, Mismatch, UsageError
+from ..util import deferred
+from . import drivers
+from .coroutines import block, linger, spawn
+from .step_log import RETRY_AFTER
+
+T = TypeVar("T")
+
+LOCK_NOT_AVAILABLE = "55P03"
+UNDEFINED_FUNCTION = "42883"
+_TRANSIENT = ("08", "40", "53", "55", "57", "58", "25006")
+GRACE = 0.5
+"""Seconds for which a statement may delay a cancellation or an error."""
+DEADLOCK_TIMEOUT = 60.0
+"""Seconds after which a write stops waiting for a starved pool, because its own handler may hold the connection."""
+
+_log = logging.getLogger("claimlock")
+
+
+class Database:
+    """A connection, a pool or an executor."""
+
+    def __init__(self, source: Any, *, is_async: bool, needs_transaction: bool = False) -> None:
+        self.driver = drivers.find(source, is_async=is_async, needs_transaction=needs_transaction)
+        # A scoped session would give another task a different session.
+        self.source = source() if self.driver.is_session and callable(source) else source
+
+    async def invoke(self, function: Callable[..., Any], *args: object) -> Any:
+        value = function(*args)
+        return await deferred.resolve(value) if self.driver.is_async else value
+
+    @asynccontextmanager
+    async def connect(self, starvation_timeout: float | None) -> AsyncIterator[Database]:
+        """A pool's statements need this. Each of them is committed."""
+        if self.driver.pool is None:
+            yield self
+            return
+        pool, connected = self.driver.pool(self.source), copy.copy(self)
+        async with pool.connection(starvation_timeout, is_async=self.driver.is_async) as connected.source:
+            if not pool.is_in_transaction(connected.source):
+                yield connected
+                return
+        # What the application has set up ends with the first commit, so each statement takes its own connection.
+        connected.source = partial(pool.connection, starvation_timeout, is_async=self.driver.is_async)
+        connected.driver = replace(self.driver, query=self._query_on_own_connection)
+        yield connected
+
+    def _query_on_own_connection(self, take: Callable[[], Any], statement: str, parameters: Sequence[str]) -> Any:
+        async def send() -> Any:
+            async with take() as connection:
+                return await self.invoke(self.driver.query, connection, statement, parameters)
+
+        return send() if self.driver.is_async else block(send())
+
+    async def query(self, statement: str, *parameters: str, is_step: bool = True) -> Any:
+        try:
+            text = await self.invoke(self.driver.query, self.source, statement, parameters)
+        except Exception as error:
+            if translated := _translate(error, is_step):
+                raise translated from error
+            raise
+        if not parameters or text == "{}":
+            return None
+        reply = json.loads(text)
+        if warning := reply.get("warning"):
+            _log.warning("%s", warning)
+        if failure := reply.get("error"):
+            _log.error("%s", failure)
+        return reply
+
+    async def commit(self, statement: str, *parameters: str) -> Any:
+        """Runs a statement in a transaction of its own, with the pool's default starvation timeout."""
+
+        async def send() -> Any:
+            async with self.connect(None) as connection:
+                return await connection.query(statement, *parameters)
+
+        return await self.isolate(send())
+
+    async def isolate(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs statements in their own task, which is cancelled at most once, so that the driver can clean up.
+
+        A single connection gets a moment to finish first. Cancelling may close it, and there is no other to write on.
+        """
+        if not self.driver.is_async:
+            return await work
+        task = spawn(work)
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            await linger(task, 0 if self.driver.pool else GRACE)
+            task.cancel()
+            raise
+        return task.result()
+
+
+def is_transient(error: BaseException) -> bool:
+    """Whether a statement with this error may have taken effect, or may succeed later."""
+    if not isinstance(error, Exception):
+        return True
+    state = drivers.sqlstate(error)
+    return state.startswith(_TRANSIENT) if state else not isinstance(error, ClaimlockError)
+
+
+def _translate(error: Exception, is_step: bool) -> Exception | None:
+    state, message = drivers.diagnose(error)
+    match state:
+        case "CL010":
+            return Mismatch(f"{message}: use a new key for a new request")
+        case "55P03" if is_step:
+            return InFlight(f"another attempt is using the step: {message}", retry_after=RETRY_AFTER)
+        case "CL012":
+            return LeaseLost(message, loss=Loss(LossReason.TAKEN_OVER, message))
+        case "CL011" | "CL013":
+            return UsageError(message)
+        case "25P01":
+            return UsageError("fence needs an open transaction, not an autocommit connection")
+        case "42883" | "42P01":
+            return UsageError(f"{message}: apply the output of `claimlock schema` to this database")
+    return None

@@ -1,0 +1,227 @@
+"""Takes a connection from the application's pool, and tells a starved pool from a busy one."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import threading
+import weakref
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Any
+
+from ..util.clock import monotonic
+from .coroutines import block, sleep, spawn
+
+# In seconds.
+_DEFAULT_STARVATION_TIMEOUT = 10.0
+_TICK = 0.01
+
+# What has been observed of each psycopg or SQLAlchemy pool.
+_counters: weakref.WeakKeyDictionary[object, Counter[str]] = weakref.WeakKeyDictionary()
+
+
+class Pool:
+    """One wait for a connection."""
+
+    limit: float | None = None
+    """The pool's own time limit for a connection, in seconds."""
+    timeout_error: type[Exception]
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+
+    def open(self) -> Any:
+        """The driver's context manager for a connection."""
+        raise NotImplementedError
+
+    def has_moved(self) -> bool:
+        """Whether the pool has made progress since the previous call."""
+        raise NotImplementedError
+
+    def is_connecting(self) -> bool:
+        """Whether the pool is waiting for the database, and not for the holders of its connections."""
+        raise NotImplementedError
+
+    def is_in_transaction(self, connection: Any) -> bool:
+        """Whether the application's hook has begun a transaction on it, as for a tenant's ``SET LOCAL``."""
+        return False
+
+    @asynccontextmanager
+    async def connection(self, timeout: float | None, *, is_async: bool) -> AsyncIterator[Any]:
+        """Raises the pool's own timeout error, with a different message, after ``timeout`` seconds of starvation."""
+        if timeout is None:
+            timeout = _DEFAULT_STARVATION_TIMEOUT if self.limit is None else self.limit
+        connection, held = await self._wait(timeout, is_async)
+        async with held:
+            yield connection
+
+    async def _wait(self, timeout: float, is_async: bool) -> tuple[Any, AsyncExitStack]:
+        request: _Request | None = None
+        moved_at = monotonic()
+        try:
+            while True:
+                timed_out = None
+                try:
+                    if self.limit is not None and self.limit <= timeout:
+                        return await self.take(is_async)
+                    request = request or _Request(self, is_async)
+                    if await request.wait(timeout / 4):
+                        done, request = request, None
+                        return done.result()
+                except self.timeout_error as error:
+                    timed_out = error
+                    await sleep(_TICK, is_async=is_async)
+                if self.has_moved():
+                    moved_at = monotonic()
+                elif self.is_connecting():
+                    if timed_out:
+                        raise timed_out
+                    moved_at = monotonic()
+                elif monotonic() - moved_at >= timeout:
+                    raise self.timeout_error(
+                        f"pool starvation: no connection was taken or returned for {timeout:g} s, as when every "
+                        "handler holds one and waits for another; give call_once a separate pool"
+                    ) from timed_out
+        finally:
+            if request:
+                request.abandon()
+
+    async def take(self, is_async: bool) -> tuple[Any, AsyncExitStack]:
+        """A connection, and the stack that releases it."""
+        held, manager = AsyncExitStack(), self.open()
+        return await held.enter_async_context(manager) if is_async else held.enter_context(manager), held
+
+
+class _Request:
+    """Keeps a position in the pool's queue, in another task or thread, while the caller checks for progress."""
+
+    _future: Any
+
+    def __init__(self, pool: Pool, is_async: bool) -> None:
+        self._is_async = is_async
+        if is_async:
+            self._future = spawn(pool.take(True))
+        else:
+            self._future = concurrent.futures.Future()
+            self._future.set_running_or_notify_cancel()
+            take = partial(contextvars.copy_context().run, self._take, pool)
+            threading.Thread(target=take, name="claimlock-pool", daemon=True).start()
+
+    def _take(self, pool: Pool) -> None:
+        try:
+            self._future.set_result(block(pool.take(False)))
+        except Exception as error:
+            self._future.set_exception(error)
+
+    async def wait(self, seconds: float) -> bool:
+        if self._is_async:
+            await asyncio.wait([self._future], timeout=seconds)
+        else:
+            concurrent.futures.wait([self._future], timeout=min(seconds, threading.TIMEOUT_MAX))
+        return bool(self._future.done())
+
+    def result(self) -> tuple[Any, AsyncExitStack]:
+        connection, held = self._future.result()
+        return connection, held
+
+    def abandon(self) -> None:
+        """A connection that still arrives is released unused."""
+        self._future.cancel()
+        self._future.add_done_callback(self._release)
+
+    def _release(self, future: Any) -> None:
+        if not future.cancelled() and future.exception() is None:
+            (spawn if self._is_async else block)(self.result()[1].aclose())
+
+
+class PsycopgPool(Pool):
+    def __init__(self, source: Any) -> None:
+        from psycopg_pool import PoolTimeout
+
+        super().__init__(source)
+        self.limit, self.timeout_error = source.timeout, PoolTimeout
+        self._seen = _counters.setdefault(source, Counter())
+        self._served = self._observe()
+
+    def open(self) -> Any:
+        return self._source.connection()
+
+    def _observe(self) -> int:
+        """Returns the number of requests served, and notes whether the latest attempt to connect has failed."""
+        stats, seen = Counter(self._source.get_stats()), self._seen
+        failed = stats["connections_errors"]
+        opened = stats["connections_num"] - failed
+        if opened > seen["opened"] or failed > seen["failed"]:
+            seen["is_failing"] = opened <= seen["opened"]
+        seen["opened"], seen["failed"], seen["spare"] = opened, failed, stats["pool_max"] - stats["pool_size"]
+        return stats["requests_num"] - stats["requests_errors"] - stats["requests_waiting"]
+
+    def has_moved(self) -> bool:
+        before, self._served = self._served, self._observe()
+        return self._served > before
+
+    def is_connecting(self) -> bool:
+        return self._seen["is_failing"] > 0 or self._seen["spare"] > 0
+
+    def is_in_transaction(self, connection: Any) -> bool:
+        return bool(connection.info.transaction_status)
+
+
+class SqlalchemyPool(Pool):
+    def __init__(self, source: Any) -> None:
+        from sqlalchemy import QueuePool, event, exc
+
+        super().__init__(source)
+        pool = source.pool
+        # Other pool classes never wait for a holder.
+        self.limit = pool.timeout() if isinstance(pool, QueuePool) else 0.0
+        self.timeout_error = exc.TimeoutError
+        new: Counter[str] = Counter()
+        seen = self._seen = _counters.setdefault(pool, new)
+        if seen is new:
+            # A full pool moves only after a checkin. Adding a listener fails the event's running listeners, and those
+            # of "checkout" often wait for a statement.
+            event.listen(pool, "checkin", lambda *_: seen.update(moves=1))
+        self._moves = seen["moves"]
+
+    def open(self) -> Any:
+        return self._source.connect()
+
+    def has_moved(self) -> bool:
+        before, self._moves = self._moves, self._seen["moves"]
+        return self._moves != before
+
+    def is_connecting(self) -> bool:
+        return bool(self._source.pool.checkedout() < self._source.pool.size())
+
+    def is_in_transaction(self, connection: Any) -> bool:
+        driver = getattr(connection, "sync_connection", connection).connection.driver_connection
+        if hasattr(driver, "is_in_transaction"):
+            return bool(driver.is_in_transaction())
+        return bool(getattr(getattr(driver, "info", None), "transaction_status", False))
+
+
+class AsyncpgPool(Pool):
+    timeout_error = asyncio.TimeoutError
+
+    def __init__(self, source: Any) -> None:
+        super().__init__(source)
+        self._uses = self._current_uses()
+
+    def open(self) -> Any:
+        return self._source.acquire()
+
+    def _current_uses(self) -> list[object]:
+        # asyncpg has no counters or events. Each acquisition gets a new future.
+        return [holder._in_use for holder in self._source._holders]
+
+    def has_moved(self) -> bool:
+        before, self._uses = self._uses, self._current_uses()
+        return self._uses != before
+
+    def is_connecting(self) -> bool:
+        return bool(self._source.get_size() < self._source.get_max_size())

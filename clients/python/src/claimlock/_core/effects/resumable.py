@@ -1,0 +1,126 @@
+"""The client's side of ``run`` and ``resume``, as specified in ``docs/internals/step-protocol.md``."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from typing import Any
+
+from ...errors import CallPending, LeaseLost, UsageError
+from ..handles import ClaimCore, step_reference
+from . import late_writes
+from .call_step import CallStep
+from .database import Database
+from .run import Function, Run, encode_input
+from .step_log import RETRY_AFTER, StepLog, Use
+from .steps import Step, decode, to_arguments
+
+_SCHEMA_VERSION = 2
+
+_log = logging.getLogger("claimlock")
+
+
+class StoredRun(Run):
+    """A run whose steps are in the database. To them, it takes the place of a claim and of its ``HandleRef``."""
+
+    def __init__(self, fields: dict[str, Any], claim: ClaimCore | None, *, is_async: bool) -> None:
+        """``fields`` describes the function to the SQL. A resumer has no ``claim``."""
+        super().__init__(fields["id"], fields["key"], fields["scope"], is_async=is_async)
+        self._fields, self._claim = fields, claim
+        self.steps = StepLog()
+        self.failed_steps: list[Use] = []
+
+    async def finish(self, db: Database, function: Function, input_text: str) -> Any:
+        """Calls the function and stores its result. Returns the reply of ``claimlock_close``."""
+        text, types, _ = await self.execute(function, input_text)
+        arguments = to_arguments({**self._fields, "done": self.done})
+        return await db.commit("SELECT claimlock_close($1, $2, $3)", arguments, text, types)
+
+    async def _once(self, tx: Any, name: str, work: Any, **options: Any) -> Any:
+        return await Step(self, name, is_async=self.is_async).once(tx, work, **options)
+
+    async def _call_once(self, db: object, name: str, run: Any, recover: Any, **options: Any) -> Any:
+        return await CallStep(self, name, is_async=self.is_async).call_once(db, run, recover, **options)
+
+    @property
+    def held(self) -> StoredRun:
+        return self
+
+    @property
+    def connection(self) -> late_writes.Owner:
+        return self._claim.connection if self._claim else late_writes.Process()
+
+    def check(self) -> None:
+        if self._claim:
+            self._claim.check()
+
+    def lease_error(self) -> LeaseLost | None:
+        return self._claim.lease_error() if self._claim else None
+
+    def reference(self, name: str) -> str:
+        return step_reference(bytes.fromhex(self._fields["claim"]), name)
+
+    def step_fields(self, name: str) -> dict[str, object]:
+        own = {"id": self.reference(name), "name": name, "resumable": self._fields["id"], "done": self.done}
+        return self._fields | own
+
+
+class FunctionStep(Step):
+    """One call of ``run``. To the claim, the whole function is one step."""
+
+    async def run(self, db: object, function: Function, value: object, settings: dict[str, object]) -> Any:
+        """``settings`` has the members that a function adds to a step's description."""
+        with self:
+            input_text, database = encode_input(value), Database(db, is_async=self._is_async)
+            if getattr(db, "in_atomic_block", False):
+                raise UsageError(
+                    "run cannot be inside atomic(); under ATOMIC_REQUESTS, use non_atomic_requests, "
+                    "and in tests, TransactionTestCase"
+                )
+            fields = self._claim.step_fields(self.name) | settings | {"version": _SCHEMA_VERSION}
+            if self._steps.functions.setdefault(self.name, fields) is not fields:
+                raise UsageError(f"this attempt has already run {settings['function']!r}, or is still running it")
+            try:
+                reply = await database.commit("SELECT claimlock_open($1, $2)", to_arguments(fields), input_text)
+                if reply["action"] == "run":
+                    self._steps.may_have_acted = True
+                    reply = await self._finish(database, function, fields, reply["input"])
+                return decode(reply["result"], reply["types"])
+            except BaseException:
+                del self._steps.functions[self.name]
+                raise
+
+    async def _finish(self, db: Database, function: Function, fields: dict[str, Any], input_text: str) -> Any:
+        assert isinstance(self._claim, ClaimCore)
+        try:
+            return await StoredRun(fields, self._claim, is_async=self._is_async).finish(db, function, input_text)
+        except Exception as error:
+            reply = {"action": "keep"}
+            with contextlib.suppress(Exception):
+                reply = await db.commit("SELECT claimlock_fail($1)", to_arguments(fields))
+            if reply["action"] == "discard":
+                self._resolve()
+                raise
+            if reply["action"] == "replay":
+                _log.warning("%s failed, but already has a result: %r", _describe(fields), error)
+                return reply
+            message = f"{_describe(fields)} is pending: {error!r}; a retry with the same key or a resumer continues it"
+            _log.warning("%s", message, exc_info=error)
+            raise CallPending(message, reference=fields["id"], retry_after=RETRY_AFTER) from error
+
+
+async def resume_next(db: Database, name: str, function: Function) -> bool | None:
+    """Runs the next function that is due. Returns whether it has finished, or ``None`` if there is none."""
+    reply = await db.commit("SELECT claimlock_take($1)", name)
+    if reply["action"] == "none":
+        return None
+    try:
+        await StoredRun(reply["step"], None, is_async=db.driver.is_async).finish(db, function, reply["input"])
+    except Exception as error:
+        _log.warning("resuming %s failed: %r", _describe(reply["step"]), error, exc_info=error)
+        return False
+    return True
+
+
+def _describe(fields: dict[str, Any]) -> str:
+    return f"function {fields['function']!r} with ID {fields['id']}"

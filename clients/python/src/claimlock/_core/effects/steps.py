@@ -1,0 +1,132 @@
+"""The client's side of ``once`` and ``fence``, as specified in ``docs/internals/step-protocol.md``.
+
+These coroutines run on the caller's thread or loop. With a blocking driver they never suspend, so ``block`` runs them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ..._values import results
+from ...errors import InFlight, LeaseLost, ResponseGone, UsageError
+from ...request import Duration, Response
+from ..effect import confine
+from ..handles import ClaimCore, HandleRef, LockCore
+from ..transport import wire
+from ..util import deferred
+from .database import Database
+from .step_log import RETRY_AFTER, Use
+
+if TYPE_CHECKING:
+    from .resumable import StoredRun
+
+_SCHEMA_VERSION = 1
+# Distinguishes this client's type information from that of other languages.
+_TYPES_PREFIX = "python:"
+_DEFERS_BODY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
+
+def to_arguments(fields: dict[str, object], **durations: Duration | None) -> str:
+    fields.setdefault("version", _SCHEMA_VERSION)
+    for name, duration in durations.items():
+        if duration is not None:
+            fields[name] = wire.milliseconds(duration)
+    return json.dumps(fields)
+
+
+def encode(value: object) -> tuple[str, str, Any]:
+    """The result's JSON and types, and the value that a replay will return."""
+    try:
+        stored = results.encode(value)
+        header = dict(stored.headers).get(results.TYPES_HEADER)
+        text, types = stored.body.decode(), _TYPES_PREFIX + header.decode() if header else ""
+        return text, types, decode(text, types)
+    except (TypeError, ResponseGone) as error:
+        raise UsageError(f"the step's result cannot be stored: {error.__cause__}; return an ID") from error
+
+
+def decode(text: str, types: str | None) -> Any:
+    if not (types and types.startswith(_TYPES_PREFIX)):
+        return json.loads(text)
+    header = results.TYPES_HEADER, types.removeprefix(_TYPES_PREFIX).encode()
+    return results.decode(Response(0, (header,), text.encode()))
+
+
+class Step(Use):
+    """One call of ``once``, and the base of ``CallStep`` and ``FunctionStep``."""
+
+    def __init__(self, ref: HandleRef[ClaimCore] | StoredRun, name: str, *, is_async: bool) -> None:
+        super().__init__(name)
+        self._ref = ref
+        self._claim = ref.held
+        self._steps = ref.held.steps
+        self._is_async = is_async
+        self._is_resolved = False
+
+    def __enter__(self) -> None:
+        self._claim.check()
+        self._steps.start(self)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        confine(error)
+        if self._is_resolved:
+            return
+        if error is None:
+            return self._resolve()
+        if isinstance(error, Exception):
+            self.error = error
+        elif self.error is None:
+            self.error = InFlight(f"step {self.name!r} was interrupted", retry_after=RETRY_AFTER)
+        self._ref.failed_steps.append(self)
+
+    def _resolve(self) -> None:
+        self._is_resolved = True
+        self._steps.resolve(self)
+
+    async def once(self, tx: Any, work: Callable[[Any], object], idle_timeout: Duration | None) -> Any:
+        with self:
+            self._check_callback(work)
+            db = Database(tx, is_async=self._is_async, needs_transaction=True)
+            arguments = to_arguments(self._claim.step_fields(self.name), idle_timeout_ms=idle_timeout)
+            with await db.invoke(db.driver.guard, db.source) as guard:
+                reply = await db.query("SELECT claimlock_begin($1)", arguments)
+                guard.verify()
+                if reply["action"] == "replay":
+                    return decode(reply["result"], reply["types"])
+                self._check_lease()
+                self._steps.may_have_acted = True
+                self._resolve()
+                value = await db.invoke(work, tx)
+                if db.driver.is_session:
+                    await db.invoke(tx.flush)
+                text, types, decoded = encode(value)
+                await db.query("SELECT claimlock_finish($1, $2, $3)", arguments, text, types)
+                return decoded
+
+    def _check_callback(self, function: Callable[..., object]) -> None:
+        # The full check is a tenth of once's CPU time, and an ordinary function does not need it.
+        if not inspect.isfunction(function) or function.__code__.co_flags & _DEFERS_BODY:
+            deferred.check_function(function, allow_async=self._is_async)
+
+    def _check_lease(self) -> None:
+        if lost := self._claim.lease_error():
+            raise lost
+
+
+async def fence(locks: Sequence[LockCore], tx: object, idle_timeout: Duration | None, *, is_async: bool) -> None:
+    holders = [lock.fence_fields() for lock in locks]
+    db = Database(tx, is_async=is_async, needs_transaction=True)
+    await db.query("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE", is_step=False)
+    for holder in holders:
+        lost = next(filter(None, (lock.lease_error() for lock in locks)), None)
+        # A known loss is sent too, so that the transaction aborts even if the caller catches the error.
+        arguments = to_arguments({**holder, "is_held": lost is None}, idle_timeout_ms=idle_timeout)
+        try:
+            await db.query("SELECT claimlock_fence($1)", arguments, is_step=False)
+        except LeaseLost as rejected:
+            if lost:
+                raise lost from rejected
+            raise

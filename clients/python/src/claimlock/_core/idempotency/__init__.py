@@ -1,0 +1,1 @@
+"""Keys and stored results of idempotent work."""

@@ -1,0 +1,1 @@
+"""The leases of claims and locks."""

@@ -1,0 +1,47 @@
+"""Cancels an ``async with`` block when its lock is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+from ...errors import Loss
+from .loss import LossState
+
+
+class CancelOnLoss:
+    """Cancels the calling task if the lease is lost between ``start`` and ``stop``. Use on that task's loop."""
+
+    def __init__(self, state: LossState) -> None:
+        self._state = state
+        self._task: asyncio.Task[Any] | None = None
+        self._cancelling = 0
+        self._was_cancelled = False
+
+    def start(self) -> None:
+        self._task = asyncio.current_task()
+        self._loop = asyncio.get_running_loop()
+        # Task.cancelling requires Python 3.11.
+        self._cancelling = self._task.cancelling() if hasattr(self._task, "cancelling") else 0  # type: ignore[union-attr]
+        self._was_cancelled = False
+        self._state.on_loss(self._on_loss)
+
+    def _on_loss(self, _: Loss) -> None:
+        # A closed loop has no task to cancel.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._cancel)
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._was_cancelled = True
+            self._task.cancel()
+
+    def stop(self, error: BaseException | None) -> bool:
+        """Returns whether the lease loss was the only reason that the block was cancelled."""
+        task, self._task = self._task, None
+        self._state.remove_callback(self._on_loss)
+        if task is None or not self._was_cancelled:
+            return False
+        cancelled_externally = hasattr(task, "uncancel") and task.uncancel() > self._cancelling
+        return isinstance(error, asyncio.CancelledError) and not cancelled_externally
