@@ -1,8 +1,5 @@
 # Format, lint and type checks.
 
-python-tests := $(addprefix ../../,$(wildcard tests/system/effects benches/checkout benches/distant benches/once examples/exactly-once tests/system/scripts tests/system/install tests/system/console benches/uncertain tests/system/http_clients tests/system/proxies tests/system/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
-go-modules := tests/robustness clients/go benches/compare/go
-
 lint: fmt layers rules $(call with,node,proto-lint) client-lint $(call with,go node,go-lint) $(call with,java,java-lint) clippy script-lint ## Every format, lint and type check.
 	$(call with,python,scripts/version.py --check)
 
@@ -36,27 +33,20 @@ proto-lint: typescript-client ## Lint the wire contract and compare it with the 
 	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
 	$(buf) breaking proto --against tests/compat/v4/contract.binpb.gz
 
-client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript and Python clients, and check their stubs.
+client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript, JavaScript and Python code, and check the clients' stubs.
 
 typescript-lint: typescript-client
 	scripts/generate-clients.sh typescript --check
-	cd clients/typescript && npm run --silent lint
 	scripts/examples-needs.sh --no-build
-	cd examples && ../clients/typescript/node_modules/.bin/biome check queue-bullmq
-	clients/typescript/node_modules/.bin/tsc --project examples/queue-bullmq
+	scripts/lint.sh javascript
 
 python-lint: python-client
 	scripts/generate-clients.sh python --check
-	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
-	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/distant benches/uncertain benches/gateway benches/record-layout examples/reconcile scripts
-	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/once examples/election/candidate.py examples/exactly-once/worker.py
-	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/checkout
+	scripts/lint.sh python
 
 go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	CGO_ENABLED=0 scripts/generate-clients.sh go --check
-	gofmt -d $(go-modules)
-	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && for module in $(go-modules); do \
-		(cd $$module && go vet work && $$staticcheck work) || exit; done
+	scripts/lint.sh go
 
 java-lint: target/checked/java ## Check the Java code's format, and build it with Error Prone; `mvn spotless:apply` formats it.
 

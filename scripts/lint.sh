@@ -1,22 +1,61 @@
 #!/usr/bin/env bash
-# Lints the shell, workflow, Lua and SQL files that are not listed in lint-exempt.txt. Skips the linters in MISSING_TOOLS.
+# Finds the files of a language and checks all that lint-exempt.txt does not list. The targets in mk/lint.mk install the tools.
+#
+#   scripts/lint.sh [scripts|python|javascript|go]
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-lint() { # pattern, command...
-    local pattern=$1 files
-    shift
-    mapfile -t files < <(
-        find . \( -name target -o -name node_modules -o -name .venv -o -name .git \) -prune -o -path "$pattern" -type f -print |
-            cut -c3- | grep -vxFf scripts/lint-exempt.txt
-    )
-    if [[ ${#files[@]} -gt 0 && " ${MISSING_TOOLS:-} " != *" $1 "* ]]; then
-        scripts/install-needs.sh "$1"
-        "$@" "${files[@]}"
-    fi
+files() { # regular expression for the path
+    find . \( -name target -o -name dist -o -name node_modules -o -name .venv -o -name .git -o -name '.*_cache' \) -prune -o -type f -print |
+        cut -c3- | grep -E "$1" | grep -vxFf scripts/lint-exempt.txt | sort
 }
 
-lint '*.sh' shellcheck .ci/run deploy/debian/{postinst,prerm,postrm}
-lint './.github/workflows/*' actionlint
-lint '*.lua' luacheck --quiet
-lint '*.sql' sqlfluff lint
+# Runs a command with the lines of standard input as its last arguments.
+run() { tr '\n' '\0' | xargs -0 "$@"; }
+
+directories() { run -n 1 dirname | sort -u; }
+
+unless_missing() { # regular expression, command...
+    [[ " ${MISSING_TOOLS:-} " != *" $2 "* ]] || return 0
+    scripts/install-needs.sh "$2"
+    files "$1" | run "${@:2}"
+}
+
+# The programs written against a release have checksums, so they cannot follow a formatter or a new rule.
+editable() { files "$1" | grep -vxFf <(cut -c67- tests/compat/SHA256SUMS); }
+
+case ${1:-scripts} in
+    scripts)
+        unless_missing '\.sh$|^\.ci/run$|^deploy/debian/(pre|post)' shellcheck
+        unless_missing '^\.github/workflows/' actionlint
+        unless_missing '\.lua$' luacheck --quiet
+        unless_missing '\.sql$' sqlfluff lint
+        ;;
+    python)
+        PATH=$PWD/clients/python/.venv/bin:$PATH
+        editable '\.py$' | run ruff check
+        editable '\.py$' | run ruff format --check
+        (cd clients/python && mypy)
+        # One directory at a time, because programs import their siblings and share names. A demo is an example's test.
+        sources=$(files '\.py$' | grep -vE '^(tests|clients/python)/|/demo\.py$')
+        directories <<<"$sources" | while read -r directory; do
+            grep -E "^(${directory#.}/)?[^/]+$" <<<"$sources" | run mypy --strict --cache-dir target/mypy
+        done
+        ;;
+    javascript)
+        PATH=$PWD/clients/typescript/node_modules/.bin:$PATH
+        editable '\.[cm]?[jt]sx?$|^clients/typescript/.*\.json$' | run biome check
+        # The client's build checks its own types.
+        files '/tsconfig\.json$' | grep -v '^clients/typescript/' | run -n 1 tsc --project
+        ;;
+    go)
+        export CGO_ENABLED=0
+        files '\.go$' | run gofmt -d
+        staticcheck=$(go -C tests/robustness tool -n staticcheck)
+        # The client's modules form one workspace.
+        files '/go\.mod$' | directories | grep -v '^clients/go/' | while read -r module; do
+            (cd "$module" && go vet work && "$staticcheck" work)
+        done
+        ;;
+    *) echo "usage: $0 [scripts|python|javascript|go]" >&2 && exit 2 ;;
+esac

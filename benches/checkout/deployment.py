@@ -14,7 +14,6 @@ from pathlib import Path
 from subprocess import PIPE
 
 import psycopg
-
 from provider import Provider
 
 ROOT = Path(__file__).resolve().parents[2]

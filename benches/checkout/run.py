@@ -10,10 +10,10 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from claimlock.testing import find_binary
-
 from deployment import ENGINES, NEED_ISOLATION, ROOT, Deployment, is_isolated
 from provider import Fault
+
+from claimlock.testing import find_binary
 
 CALLERS = 16
 KILLS = 5

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 import time
 
-import claimlock
-
 import shop
+
+import claimlock
 
 client = claimlock.Claimlock(shop.SERVER)
 pool, calls = shop.open_pool(), shop.open_pool(4)

@@ -1,9 +1,8 @@
 # mypy: disable-error-code="import-not-found, untyped-decorator"
 """A DBOS workflow with a step and a datasource transaction."""
 
-from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
-
 import shop
+from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
 
 # The other variants' pools do not check a connection before each use either.
 POOL = {"pool_size": shop.THREADS, "pool_pre_ping": False}

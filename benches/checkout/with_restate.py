@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import hypercorn.asyncio
 import restate
-
 import shop
 
 ADDRESS, ADMIN = "127.0.0.1:9080", "127.0.0.1:9070"

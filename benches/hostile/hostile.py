@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""A peer that only means harm, for run.sh: keeps at it until it is ended. Never point it at a service that others depend on.
+"""A malicious client for run.sh, which runs until it is interrupted. Never point it at a server that others depend on.
 
 usage: hostile.py resets|half-open HOST:PORT CONNECTIONS
 
 resets      begins claims, and resets each at once
-half-open   holds connections of which a third says nothing, a third half of a greeting, and a third a greeting and no more
+half-open   holds connections, of which a third each send nothing, half of the HTTP/2 preface, or only the preface
 
-Whatever the service closes is opened again. Writes a line once all connections were opened; after an interrupt, what it did.
+Reopens the connections that the server closes. Prints a line once all are open, and its counts after an interrupt.
 """
 
 import json
@@ -21,11 +21,11 @@ END_STREAM, END_HEADERS = 0x1, 0x4
 AT_A_TIME = 100
 
 
-def frame(kind, flags, stream, payload):
+def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
 
 
-def text(value):
+def text(value: bytes) -> bytes:
     return bytes([len(value)]) + value
 
 
@@ -36,7 +36,7 @@ CALL = (
 )  # fmt: skip
 
 
-def claim(stream, number):
+def claim(stream: int, number: int) -> bytes:
     """A whole request, for a key of its own."""
     key = f"hostile-{number}-{stream}".encode()
     message = b"\x1a" + text(key)
@@ -50,11 +50,11 @@ class Peer:
     opened = 0
     resets = 0
 
-    def __init__(self, kind, address, number):
+    def __init__(self, kind: str, address: tuple[str, int], number: int) -> None:
         self.kind, self.address, self.number = kind, address, number
         self.open()
 
-    def open(self):
+    def open(self) -> None:
         Peer.opened += 1
         self.socket = socket.socket()
         # What nobody reads it would write in vain, and take processor time for it that is everybody's here.
@@ -72,18 +72,18 @@ class Peer:
         elif self.number % 3 == 2:
             self.unsent = GREETING
 
-    def events(self):
+    def events(self) -> int:
         has_more = self.unsent or self.kind == "resets"
         return selectors.EVENT_READ | (selectors.EVENT_WRITE if has_more else 0)
 
-    def next_words(self):
+    def next_words(self) -> bytes:
         streams = range(self.stream, self.stream + 2 * AT_A_TIME, 2)
         self.stream += 2 * AT_A_TIME
         Peer.resets += AT_A_TIME
         cancel = b"\0\0\0\x08"
         return b"".join(claim(stream, self.number) + frame(RESET, 0, stream, cancel) for stream in streams)
 
-    def turn(self, ready):
+    def turn(self, ready: int) -> bool:
         """Whether the connection still stands."""
         try:
             if ready & selectors.EVENT_READ and not self.socket.recv(65536):
@@ -99,10 +99,10 @@ class Peer:
         return True
 
 
-def main():
+def main() -> None:
     kind, address, count = sys.argv[1:]
     host, port = address.rsplit(":", 1)
-    is_over = []
+    is_over: list[bool] = []
     signal.signal(signal.SIGINT, lambda *_: is_over.append(True))
     signal.signal(signal.SIGTERM, lambda *_: is_over.append(True))
     selector = selectors.DefaultSelector()

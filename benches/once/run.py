@@ -15,6 +15,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import psycopg
+
 from claimlock import Claim, Claimlock, Request, Resumable, Steps
 from claimlock.testing import start_claimlock
 

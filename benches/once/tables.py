@@ -15,6 +15,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import psycopg
+
 from claimlock.testing import find_binary, start_claimlock
 
 EFFECTS = Path(__file__).parents[2] / "tests/system/effects"

@@ -6,6 +6,7 @@ import time
 from contextlib import ExitStack
 
 import httpx
+
 from claimlock.testing import find_binary, start_claimlock
 
 SIZES = [(50, 2_000), (5_000, 200_000)]

@@ -6,6 +6,7 @@ import time
 from threading import Event
 
 import psycopg
+
 from claimlock import Claimlock, LeaseLost
 
 

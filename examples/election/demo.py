@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import psycopg
+
 from claimlock import Claimlock
 from claimlock.testing import find_binary
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import psycopg
+
 from claimlock.testing import find_binary, start_claimlock
 
 HERE = Path(__file__).resolve().parent

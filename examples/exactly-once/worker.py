@@ -6,8 +6,9 @@ import time
 from contextlib import suppress
 
 import psycopg
-from claimlock import NOT_FOUND, Claim, Claimlock, InFlight, LeaseLost, Request, Resumable, Steps
 from psycopg_pool import ConnectionPool
+
+from claimlock import NOT_FOUND, Claim, Claimlock, InFlight, LeaseLost, Request, Resumable, Steps
 
 
 class Bank:

@@ -1,9 +1,9 @@
 // Claims keys directly in Redis: hashes the request and calls a minimal script. Prints claims per second.
 //
 //   node claim.js REDIS_SOCKET_PATH SECONDS IN_FLIGHT
-import { createHash } from 'node:crypto';
-import { Redis } from 'ioredis';
-import { printRate, requestBody } from './measure.js';
+import { createHash } from "node:crypto";
+import { Redis } from "ioredis";
+import { printRate, requestBody } from "./measure.js";
 
 const [path, seconds, inFlight] = process.argv.slice(2);
 
@@ -20,11 +20,11 @@ return 'claimed'`;
 
 // `enableAutoPipelining` makes it slower.
 const redis = new Redis({ path });
-redis.defineCommand('claim', { lua: CLAIM, numberOfKeys: 1 });
+redis.defineCommand("claim", { lua: CLAIM, numberOfKeys: 1 });
 
 await printRate(Number(seconds), Number(inFlight), async (key) => {
-  const fingerprint = createHash('sha256').update(requestBody(key)).digest();
+  const fingerprint = createHash("sha256").update(requestBody(key)).digest();
   const outcome = await redis.claim(`idempotency:${key}`, fingerprint, key, 600_000);
-  if (outcome !== 'claimed') throw new Error(`new key ${key} was not claimed: ${outcome}`);
+  if (outcome !== "claimed") throw new Error(`new key ${key} was not claimed: ${outcome}`);
 });
 redis.disconnect();

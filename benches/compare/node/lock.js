@@ -2,9 +2,9 @@
 // returns to the caller that released it. Prints acquisitions per second.
 //
 //   node lock.js REDIS_SOCKET_PATH SECONDS CALLERS
-import { Redlock } from '@sesamecare-oss/redlock';
-import { Redis } from 'ioredis';
-import { printRate } from './measure.js';
+import { Redlock } from "@sesamecare-oss/redlock";
+import { Redis } from "ioredis";
+import { printRate } from "./measure.js";
 
 const [path, seconds, callers] = process.argv.slice(2);
 
@@ -14,9 +14,9 @@ const redlock = new Redlock([redis]);
 await printRate(Number(seconds), Number(callers), async () => {
   let lock;
   try {
-    lock = await redlock.acquire(['bench'], 10_000);
+    lock = await redlock.acquire(["bench"], 10_000);
   } catch (error) {
-    if (error.name === 'ExecutionError') return false; // Out of retries.
+    if (error.name === "ExecutionError") return false; // Out of retries.
     throw error;
   }
   await lock.release();

@@ -29,4 +29,4 @@ export async function printRate(seconds, callers, operation) {
 
 /** The request body of the claim benchmarks. */
 export const requestBody = (/** @type {string} */ key) =>
-  JSON.stringify({ operation: 'POST /v1/charges', amount: 1200, currency: 'EUR', customer: key });
+  JSON.stringify({ operation: "POST /v1/charges", amount: 1200, currency: "EUR", customer: key });

@@ -7,14 +7,14 @@
 //
 // BASELINE_SOURCE adds the app "baseline" with the client of another checkout, such as target/released/fe242b28/source, and
 // builds that client if necessary. It calls BASELINE_ENDPOINT, which defaults to CLAIMLOCK_ENDPOINT.
-import assert from 'node:assert/strict';
-import { execSync, fork } from 'node:child_process';
-import { randomUUID } from 'node:crypto';
-import { once } from 'node:events';
-import { existsSync } from 'node:fs';
-import http from 'node:http';
-import { pathToFileURL } from 'node:url';
-import { requestBody } from './measure.js';
+import assert from "node:assert/strict";
+import { execSync, fork } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { existsSync } from "node:fs";
+import http from "node:http";
+import { pathToFileURL } from "node:url";
+import { requestBody } from "./measure.js";
 
 /** The apps take turns of this many requests, so that a change in the machine's load affects all of them. */
 const TURN = 50;
@@ -29,16 +29,16 @@ function buildBaseline() {
   const cwd = `${BASELINE_SOURCE}/clients/typescript`;
   assert(existsSync(cwd), `BASELINE_SOURCE is not a Claimlock checkout: ${cwd} does not exist`);
   if (!existsSync(`${cwd}/dist/src/express.js`)) {
-    execSync('npm ci --ignore-scripts --no-audit --no-fund && npm run build', { cwd, stdio: ['ignore', 2, 2] });
+    execSync("npm ci --ignore-scripts --no-audit --no-fund && npm run build", { cwd, stdio: ["ignore", 2, 2] });
   }
   return pathToFileURL(`${cwd}/dist/src`);
 }
 
 /** @param {string} name */
-async function start(name, dist = new URL('../../../clients/typescript/dist/src', import.meta.url), server = endpoint) {
-  const child = fork(new URL('express-app.js', import.meta.url), [name, redisPath, dist.href, server]);
-  child.on('exit', (code) => assert.equal(code, 0, `the ${name} app failed`));
-  const [port] = await once(child, 'message');
+async function start(name, dist = new URL("../../../clients/typescript/dist/src", import.meta.url), server = endpoint) {
+  const child = fork(new URL("express-app.js", import.meta.url), [name, redisPath, dist.href, server]);
+  child.on("exit", (code) => assert.equal(code, 0, `the ${name} app failed`));
+  const [port] = await once(child, "message");
   return { name, child, port, latencies: [] };
 }
 
@@ -48,14 +48,17 @@ async function start(name, dist = new URL('../../../clients/typescript/dist/src'
  * @returns {Promise<{ status: number, body: string, isReplay: boolean }>}
  */
 function post(port, key) {
-  const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': key };
+  const headers = { "Content-Type": "application/json", "Idempotency-Key": key };
   return new Promise((resolve, reject) => {
-    const request = http.request({ host: '127.0.0.1', port, method: 'POST', path: '/charges', headers, agent }, (res) => {
-      let body = '';
-      res.on('data', (chunk) => (body += chunk)).on('error', reject);
-      res.on('end', () => resolve({ status: res.statusCode, body, isReplay: 'idempotency-replayed' in res.headers }));
-    });
-    request.on('error', reject).end(requestBody(key));
+    const request = http.request(
+      { host: "127.0.0.1", port, method: "POST", path: "/charges", headers, agent },
+      (res) => {
+        let body = "";
+        res.on("data", (chunk) => (body += chunk)).on("error", reject);
+        res.on("end", () => resolve({ status: res.statusCode, body, isReplay: "idempotency-replayed" in res.headers }));
+      },
+    );
+    request.on("error", reject).end(requestBody(key));
   });
 }
 
@@ -73,19 +76,19 @@ async function round() {
 
 /** The CPU time of all the app's threads so far, in microseconds. */
 async function cpuTime({ child }) {
-  child.send('cpu');
-  const [{ user, system }] = await once(child, 'message');
+  child.send("cpu");
+  const [{ user, system }] = await once(child, "message");
   return user + system;
 }
 
-const apps = await Promise.all(['bare', 'redis', 'powertools', 'claimlock', 'pipelined'].map((name) => start(name)));
-if (BASELINE_SOURCE) apps.push(await start('baseline', buildBaseline(), BASELINE_ENDPOINT || endpoint));
+const apps = await Promise.all(["bare", "redis", "powertools", "claimlock", "pipelined"].map((name) => start(name)));
+if (BASELINE_SOURCE) apps.push(await start("baseline", buildBaseline(), BASELINE_ENDPOINT || endpoint));
 
 for (const { name, port } of apps.slice(1)) {
   const key = randomUUID();
   await post(port, key);
   const { status, isReplay } = await post(port, key);
-  assert(['redis', 'powertools'].includes(name) ? status === 409 : isReplay, `the ${name} app missed a duplicate`);
+  assert(["redis", "powertools"].includes(name) ? status === 409 : isReplay, `the ${name} app missed a duplicate`);
 }
 
 while (apps[0].latencies.length < WARM_UP_REQUESTS) await round();
@@ -96,8 +99,11 @@ do await round();
 while (performance.now() < until);
 const after = await Promise.all(apps.map(cpuTime));
 
-const p50 = (/** @type {number[]} */ latencies) => Math.round(latencies.sort((a, b) => a - b)[latencies.length >> 1] * 1000);
+const p50 = (/** @type {number[]} */ latencies) =>
+  Math.round(latencies.sort((a, b) => a - b)[latencies.length >> 1] * 1000);
 const byApp = (figure) => Object.fromEntries(apps.map(({ name, latencies }, at) => [name, figure(latencies, at)]));
-console.log(JSON.stringify({ ...byApp(p50), cpu: byApp(({ length }, at) => Math.round((after[at] - before[at]) / length)) }));
+console.log(
+  JSON.stringify({ ...byApp(p50), cpu: byApp(({ length }, at) => Math.round((after[at] - before[at]) / length)) }),
+);
 agent.destroy();
 for (const { child } of apps) child.disconnect();

@@ -1,3 +1,4 @@
+# mypy: disable-error-code="import-not-found"
 """Measures a FastAPI endpoint: bare, with two Redis calls, with AWS Powertools on Redis, and with Claimlock.
 
 Usage: clients/python/.venv/bin/python middleware.py CLAIMLOCK_ENDPOINT REDIS_SOCKET_PATH SECONDS
@@ -97,7 +98,7 @@ def with_powertools(redis_socket: str) -> Callable[..., dict[str, int | str]]:
     config.response_hook = lambda response, _: {**response, "replayed": 1}
     config.register_lambda_context(SimpleNamespace(get_remaining_time_in_millis=lambda: 30_000))
     protect = idempotent_function(data_keyword_argument="event", persistence_store=store, config=config)
-    return protect(lambda event: event["charge"])
+    return protect(lambda event: event["charge"])  # type: ignore[no-any-return]
 
 
 def baseline_path() -> Path:
@@ -142,7 +143,7 @@ def started(variant: str, endpoint: str, redis_socket: str) -> Iterator[http.cli
     with socket.socket(proto=socket.IPPROTO_TCP) as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
-        connection = http.client.HTTPConnection(*listener.getsockname(), timeout=TIMEOUT_SECONDS)
+        connection = http.client.HTTPConnection("127.0.0.1", listener.getsockname()[1], timeout=TIMEOUT_SECONDS)
         process = multiprocessing.get_context("spawn").Process(
             target=serve, args=(variant, listener, endpoint, redis_socket)
         )

@@ -8,9 +8,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
-from claimlock.testing import find_binary, start_claimlock
 from database import Postgres
 from playwright.sync_api import expect, sync_playwright
+
+from claimlock.testing import find_binary, start_claimlock
 
 HOSTILE = "<img src=x onerror=alert(1)> \"'&amp;#?/../"
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"

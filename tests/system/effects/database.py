@@ -44,7 +44,9 @@ _ENCRYPTION_REQUESTS = {bytes.fromhex("0000000804d2162f"), bytes.fromhex("000000
 
 class Postgres(subprocess.Popen):
     def __init__(self):
-        super().__init__(ROOT / "tests/system/effects/postgres.sh", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        super().__init__(
+            ROOT / "tests/system/effects/postgres.sh", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         self.url = self.stdout.readline().strip()
         assert self.url, "PostgreSQL did not start"
 

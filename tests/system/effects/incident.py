@@ -11,9 +11,10 @@ from textwrap import dedent
 from urllib.parse import urlsplit
 
 import httpx
-from claimlock.testing import find_binary
 from database import ORDERS, SCHEMA
 from shop import HTTP, ROOT, Shop, free_port, until
+
+from claimlock.testing import find_binary
 
 MANUAL = "unfinished-payments.md"
 RULES = ROOT / "deploy/observability/alerts.yaml"

@@ -15,11 +15,12 @@ from urllib.parse import urlsplit
 
 import psycopg
 import redis
-from claimlock.testing import find_binary
 from database import ORDERS, Postgres
 from incident import Monitored, Terminal
 from provider import Provider
 from shop import ROOT, free_port, until
+
+from claimlock.testing import find_binary
 
 HOSTS = {"claimlock-1.example.com": "127.0.0.1", "claimlock-2.example.com": "127.0.0.2"}
 STUBS = {

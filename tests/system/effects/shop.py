@@ -9,9 +9,10 @@ from pathlib import Path
 
 import httpx
 import psycopg
-from claimlock.testing import find_binary, start_claimlock
 from harness import free_port, until
 from provider import Provider
+
+from claimlock.testing import find_binary, start_claimlock
 
 ROOT = Path(__file__).parents[3]
 LEASE = 2

@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from claimlock.testing import start_claimlock
 from shop import LEASE, SERVICES, until
+
+from claimlock.testing import start_claimlock
 
 POINTS = ["claimed", "intended", "sending", "charged", "recorded", "begun", "written", "finished", "committed"]
 catching = pytest.mark.parametrize("options", [{}, {"catch": 1}], ids=["raised", "caught"])

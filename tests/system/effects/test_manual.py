@@ -9,9 +9,10 @@ from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
+from shop import ROOT, free_port, until
+
 from claimlock import Claimlock, InFlight
 from claimlock.testing import find_binary
-from shop import ROOT, free_port, until
 
 CHECKOUT = "getting-started/exactly-once.md"
 ENDPOINT = "getting-started/protect-an-endpoint.md"

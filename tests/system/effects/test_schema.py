@@ -4,9 +4,10 @@ import json
 import subprocess
 
 import pytest
-from claimlock.testing import find_binary
 from database import Connection, fails
 from shop import until
+
+from claimlock.testing import find_binary
 
 
 def connect(database_url):

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+
 from claimlock.testing import find_binary, start_claimlock
 
 ROOT = Path(__file__).parents[3]

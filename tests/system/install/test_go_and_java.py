@@ -5,8 +5,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from claimlock.testing import start_claimlock
 from support import DIST, LICENSE, VERSION, run
+
+from claimlock.testing import start_claimlock
 
 MODULE = "github.com/claimlock/claimlock/clients/go"
 POM = """

@@ -4,8 +4,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from claimlock.testing import start_claimlock
 from support import DIST, HERE, LICENSE, VERSION, run
+
+from claimlock.testing import start_claimlock
 
 CRATES = ["claimlock-client", "claimlock"]
 

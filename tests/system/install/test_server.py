@@ -5,8 +5,9 @@ import re
 import shutil
 from pathlib import Path
 
-from claimlock.testing import start_claimlock
 from support import DIST, HERE, LICENSE, VERSION, run
+
+from claimlock.testing import start_claimlock
 
 
 def assert_runs_once(binary: Path, *flags: str, **environment: str) -> None:

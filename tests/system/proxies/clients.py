@@ -14,8 +14,9 @@ from functools import partial
 from subprocess import PIPE
 from typing import Any
 
-from claimlock.testing import find_binary
 from servers import ROOT
+
+from claimlock.testing import find_binary
 
 Work = Callable[[], object]
 

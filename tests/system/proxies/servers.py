@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
-from claimlock.testing import Service, start_claimlock
 from harness import free_port, until
+
+from claimlock.testing import Service, start_claimlock
 
 ROOT = Path(__file__).parents[3]
 NGINX_MAIN = """

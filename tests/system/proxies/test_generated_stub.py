@@ -7,10 +7,11 @@ from pathlib import Path
 
 import grpc
 import pytest
+from servers import counter, start_proxy, start_redis, start_replica
+
 from claimlock.testing import Proxy
 from claimlock.v1.coordination_pb2 import AcquireLockRequest, RenewLockRequest
 from claimlock.v1.coordination_pb2_grpc import CoordinationServiceStub
-from servers import counter, start_proxy, start_redis, start_replica
 
 # As in docs/proxies.md.
 SERVICE_CONFIG = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": ""}}

@@ -7,14 +7,15 @@ from pathlib import Path
 
 import grpc
 import pytest
+from clients import CLIENTS
+from load import QUEUE, SHORT_LEASE, Load
+from servers import PROXIES, counter, is_serving, start_proxy, start_redis, start_replica, wait_until
+
 from claimlock.testing import Service
 from claimlock.v1.admin_pb2 import GetLockRequest, LockInfo
 from claimlock.v1.admin_pb2_grpc import AdminServiceStub
 from claimlock.v1.coordination_pb2 import AcquireLockRequest, ReleaseLockRequest
 from claimlock.v1.coordination_pb2_grpc import CoordinationServiceStub
-from clients import CLIENTS
-from load import QUEUE, SHORT_LEASE, Load
-from servers import PROXIES, counter, is_serving, start_proxy, start_redis, start_replica, wait_until
 
 LONGEST_PROXY_TIMEOUT = 60
 TOKEN = "holds-up-the-queue"

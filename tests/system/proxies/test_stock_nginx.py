@@ -3,11 +3,12 @@
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from claimlock.testing import Service
-from claimlock.v1.coordination_pb2 import AcquireLockRequest, ReleaseLockRequest
 from load import QUEUE, Load
 from servers import is_serving, start_proxy, start_redis, start_replica, wait_until
 from test_rolling_restart import TOKEN, add_waiters, call
+
+from claimlock.testing import Service
+from claimlock.v1.coordination_pb2 import AcquireLockRequest, ReleaseLockRequest
 
 
 def test_waiters_outlast_a_restart_of_both_replicas(tmp_path: Path) -> None:

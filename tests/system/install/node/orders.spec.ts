@@ -27,7 +27,9 @@ jest.setTimeout(60_000);
 beforeEach(async () => {
   server = await startClaimlock();
   const imports = [ClaimlockModule.forRoot({ settings: { endpoint: server.endpoint, callTimeout: 3000 } })];
-  app = (await Test.createTestingModule({ imports, controllers: [OrdersController] }).compile()).createNestApplication();
+  app = (
+    await Test.createTestingModule({ imports, controllers: [OrdersController] }).compile()
+  ).createNestApplication();
   await app.listen(0, "127.0.0.1");
 });
 

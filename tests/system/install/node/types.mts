@@ -1,5 +1,5 @@
-import { Claimlock, StoredResponse, LeaseLost, type Attempt, type Claim } from "@claimlock/client";
-import { startClaimlock, TestProxy, fixedTokens } from "@claimlock/client/testing";
+import { type Attempt, type Claim, Claimlock, LeaseLost, StoredResponse } from "@claimlock/client";
+import { fixedTokens, startClaimlock, TestProxy } from "@claimlock/client/testing";
 
 export async function use(claim: Claim): Promise<bigint> {
   await using service = await startClaimlock();
