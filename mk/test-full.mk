@@ -65,7 +65,8 @@ test-console: console-needs ## Use the web console in Chromium.
 	$(pytest-on-binary) tests/system/console
 
 screenshot: console-needs ## Take docs/images/console.png.
-	CLAIMLOCK_BIN=$(full-dir)/claimlock PYTHONPATH=tests/system/effects clients/python/.venv/bin/python tests/system/console/test_console.py
+	CLAIMLOCK_BIN=$(full-dir)/claimlock PYTHONPATH=tests/system:tests/system/effects:clients/python/tests/shared \
+		clients/python/.venv/bin/python tests/system/console/test_console.py
 
 console-needs: full-binaries clients
 	@$(needs) chromium

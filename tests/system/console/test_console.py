@@ -5,11 +5,11 @@ import shutil
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import httpx
 from database import Postgres
 from playwright.sync_api import expect, sync_playwright
+from support import ROOT
 
 from claimlock.testing import find_binary, start_claimlock
 
@@ -114,4 +114,4 @@ if __name__ == "__main__":
         with console("--max-retention", "3d 40s") as (page, call, cli):
             stage_an_outage(call, cli)
             page.reload()
-            page.screenshot(path=Path(__file__).parents[3] / "docs/images/console.png", full_page=True)
+            page.screenshot(path=ROOT / "docs/images/console.png", full_page=True)

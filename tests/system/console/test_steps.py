@@ -4,9 +4,10 @@ import json
 import shutil
 import subprocess
 
-from database import ROOT, Postgres
+from database import Postgres
 from incident import Incident
 from playwright.sync_api import expect, sync_playwright
+from support import ROOT
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 

@@ -9,8 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from harness import free_port
-from support import attempt, daemon, eventually, run
+from support import attempt, daemon, eventually, free_port, run
 
 ISSUER = "https://kubernetes.default.svc.cluster.local"
 

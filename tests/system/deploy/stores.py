@@ -1,4 +1,4 @@
-"""Redis and PostgreSQL servers on loopback, and certificates for them."""
+"""A PostgreSQL server with authentication, and certificates for it and Redis."""
 
 import glob
 import os
@@ -8,8 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness import free_port
-from support import daemon, run
+from support import daemon, free_port, run
 
 
 def create_certificates(directory: Path) -> Path:
@@ -19,22 +18,6 @@ def create_certificates(directory: Path) -> Path:
     run(*f"{new} -subj /CN=ca -keyout ca.key -out ca.crt".split(), cwd=directory)
     run(*f"{new} {signed} -subj /CN=claimlock -keyout tls.key -out tls.crt".split(), cwd=directory)
     return directory
-
-
-@contextmanager
-def redis(*options: str | Path, certificates: Path | None = None) -> Iterator[int]:
-    """Yields the port. With certificates, it requires mutual TLS."""
-    port = free_port()
-    listen = ["--port", str(port)]
-    if certificates:
-        listen = ["--port", "0", "--tls-port", str(port), "--tls-ca-cert-file", certificates / "ca.crt"]
-        listen += ["--tls-cert-file", certificates / "tls.crt", "--tls-key-file", certificates / "tls.key"]
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        daemon("redis-server", "--bind", "127.0.0.1", *listen, *options, cwd=directory) as server,
-    ):
-        server.wait_for_log("Ready to accept connections")
-        yield port
 
 
 @contextmanager

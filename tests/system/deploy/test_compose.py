@@ -3,9 +3,8 @@
 import json
 import os
 
-from harness import free_port
-from stores import postgres, redis
-from support import ROOT, daemon, once, run, wait_until_ready
+from stores import postgres
+from support import ROOT, daemon, free_port, once, redis, run, wait_until_ready
 
 
 def test_the_server_works_with_the_stores_as_configured(tmp_path):

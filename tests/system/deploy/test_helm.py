@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 from cluster import control_plane
 from kubelet import run_pod
-from stores import create_certificates, postgres, redis
-from support import ROOT, claimlock, code_blocks, eventually, once, run
+from stores import create_certificates, postgres
+from support import ROOT, claimlock, code_blocks, eventually, once, redis, run
 
 CHART = ROOT / "deploy/helm/claimlock"
 # The released commits that have a chart.

@@ -9,8 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from stores import redis
-from support import ROOT, attempt, daemon, once, run, wait_until_ready
+from support import ROOT, attempt, daemon, once, redis, run, wait_until_ready
 
 # Keeps the base filesystems and Cargo's cache mounts between runs.
 CACHE = ROOT / "target/images"

@@ -12,7 +12,8 @@ from urllib.parse import urlsplit
 
 import httpx
 from database import ORDERS, SCHEMA
-from shop import HTTP, ROOT, Shop, free_port, until
+from shop import HTTP, Shop
+from support import ROOT, free_port, until
 
 from claimlock.testing import find_binary
 

@@ -18,7 +18,7 @@ import redis
 from database import ORDERS, Postgres
 from incident import Monitored, Terminal
 from provider import Provider
-from shop import ROOT, free_port, until
+from support import ROOT, free_port, until
 
 from claimlock.testing import find_binary
 

@@ -9,12 +9,11 @@ from pathlib import Path
 
 import httpx
 import psycopg
-from harness import free_port, until
 from provider import Provider
+from support import ROOT, free_port, until
 
 from claimlock.testing import find_binary, start_claimlock
 
-ROOT = Path(__file__).parents[3]
 LEASE = 2
 BODY = '{"cents": 4200, "item": "tea"}'
 CHECKOUT = "send:claimed,call:charge,send:recorded,once:order,send:committed"

@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from shop import LEASE, SERVICES, until
+from shop import LEASE, SERVICES
+from support import until
 
 from claimlock.testing import start_claimlock
 

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 from database import ORDERS, SCHEMA, SCHEMA_1, STATEMENTS, LossyProxy, instrumented
-from shop import ROOT, SERVICES, SOURCE, until
+from shop import SERVICES, SOURCE
+from support import ROOT, until
 
 STARVATION_TIMEOUT = 0.5
 POOL_SIZE = 3

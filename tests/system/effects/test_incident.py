@@ -3,7 +3,7 @@
 import re
 
 from incident import RULES, Incident
-from shop import until
+from support import until
 
 
 def test_incident(postgres):

@@ -11,7 +11,8 @@ from uuid import uuid4
 
 import pytest
 from database import ORDERS, RUN_STATEMENTS, SCHEMA, STATEMENTS, LossyProxy, instrumented
-from shop import CHECKOUT, LEASE, SERVICES, UNPROTECTED, WITH_RECEIPT, until
+from shop import CHECKOUT, LEASE, SERVICES, UNPROTECTED, WITH_RECEIPT
+from support import until
 
 KILLS = int(os.environ.get("KILLS", 1000))
 

@@ -1,7 +1,6 @@
 """Runs the manual's payment examples, interrupts them just after the payment, and counts their effects."""
 
 import os
-import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -9,7 +8,7 @@ from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
-from shop import ROOT, free_port, until
+from support import code_blocks, free_port, until
 
 from claimlock import Claimlock, InFlight
 from claimlock.testing import find_binary
@@ -24,10 +23,6 @@ def _environment(shop, key, monkeypatch):
     monkeypatch.setenv("CLAIMLOCK_TENANT", key)
 
 
-def blocks(page, language):
-    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
-
-
 def insert_order(db, key):
     return db.execute("INSERT INTO orders (key) VALUES (%s) RETURNING id", [key]).fetchone()[0]
 
@@ -37,7 +32,7 @@ def test_checkout(shop, key, monkeypatch):
     monkeypatch.setitem(sys.modules, "shop", module := ModuleType("shop"))
     names = vars(module)
     names |= {"bank": bank, "insert_order": insert_order, "DATABASE_URL": shop.database_url}
-    definition, request, resume, unit_test = blocks(CHECKOUT, "python")
+    definition, request, resume, unit_test = code_blocks(CHECKOUT, "python")
     exec(definition, names)
     with module.pool, module.call_pool:
         # The bank's response is lost, and its search does not show the charge at first.
@@ -57,7 +52,7 @@ def test_checkout(shop, key, monkeypatch):
 def test_readme(shop, key):
     bank = Mock(**{"charge.side_effect": TimeoutError, "find.return_value": {"id": key, "paid": True}})
     names = {"bank": bank, "insert_order": insert_order, "DATABASE_URL": shop.database_url}
-    example = blocks("../README.md", "python")[0]
+    example = code_blocks("../README.md", "python")[0]
     with pytest.raises(InFlight):
         exec(example, names)
     for _ in range(2):
@@ -70,7 +65,7 @@ def test_readme(shop, key):
 def test_fence(shop, key):
     with Claimlock() as client:
         names = {"client": client, "db": shop.db, "write_report": lambda db: insert_order(db, key)}
-        exec(*blocks("reference/steps.md", "python"), names)
+        exec(*code_blocks("reference/steps.md", "python"), names)
     assert len(shop.orders(key)) == 1
     assert shop.column("SELECT resource FROM claimlock_fences WHERE tenant = %s", key) == ["nightly-report"]
 
@@ -80,12 +75,12 @@ def endpoint(root, after_charge=""):
     """Serves the tutorial's application, and yields a function that runs the page's block with a given command."""
     directory, port = root / "target/shop", str(free_port())
     directory.mkdir(parents=True)
-    app, counter = blocks(ENDPOINT, "python")
+    app, counter = code_blocks(ENDPOINT, "python")
     app = app.replace('    return {"id"', counter + after_charge + '    return {"id"')
     (directory / "app.py").write_text("import time\n" + app)
 
     def run(command):
-        [script] = [block for block in blocks(ENDPOINT, "sh") if command in block]
+        [script] = [block for block in code_blocks(ENDPOINT, "sh") if command in block]
         script = script.replace(":8000", f":{port}")
         script = script.replace("target/release/claimlock verify", f"{os.path.abspath(find_binary())} verify --yes")
         return subprocess.run(["sh", "-ec", script], cwd=root, capture_output=True, text=True, timeout=120).stdout
@@ -118,7 +113,7 @@ def test_endpoint_fails_after_charge(tmp_path):
 def test_consumer(result, actions):
     names = {"bank": Mock(**{"refund.side_effect": [result]})}
     message = Mock(body={"refund_id": "refund-1", "order": "order-1", "cents": 4200})
-    exec(blocks("guides/queue-consumers.md", "python")[0], names)
+    exec(code_blocks("guides/queue-consumers.md", "python")[0], names)
     with names["client"]:
         for _ in actions:
             names["handle"](message)

@@ -13,7 +13,8 @@ import pytest
 from database import SCHEMA_1
 from incident import PAGES, TWENTY_MINUTES_PASS, block
 from machines import HOSTS, Site
-from shop import HTTP, ROOT, UNPROTECTED, free_port, until
+from shop import HTTP, UNPROTECTED
+from support import ROOT, free_port, until
 
 PAGE = "production-checklist.md"
 APPLICATION = "env $(cat deployment/application/claimlock.env) "

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from database import ORDERS, SCHEMA, SCHEMA_1
-from shop import ROOT, SERVICES, SOURCE, Shop
+from shop import SERVICES, SOURCE, Shop
+from support import ROOT
 
 COMPAT = ROOT / "tests/compat"
 FIXTURE = COMPAT / "v4/fixtures/steps.json.gz"

@@ -5,7 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from database import ORDERS, RUN_STATEMENTS, SCHEMA, STATEMENTS, LossyProxy, instrumented
-from shop import SERVICES, WITH_RECEIPT, until
+from shop import SERVICES, WITH_RECEIPT
+from support import until
 
 AFTER_CHARGE = ["recorded", "begun", "written", "finished", "committed", "mailing", "mailed", "returned"]
 # "intended" is between the commit of an intent and its call: the charge for a caller, and the receipt for a resumer.

@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 from database import DUE, SCHEMA, SCHEMA_1, fails
-from shop import until
+from support import until
 
 HOUR = 3_600_000
 

@@ -7,7 +7,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from shop import ROOT, SERVICES, SOURCE, until
+from shop import SERVICES, SOURCE
+from support import ROOT, until
 
 POINTS = ["claimed", "charged", "recorded", "written", "finished", "committed"]
 

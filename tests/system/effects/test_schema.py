@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from database import Connection, fails
-from shop import until
+from support import until
 
 from claimlock.testing import find_binary
 

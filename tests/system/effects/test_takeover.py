@@ -8,7 +8,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
-from shop import CHECKOUT, SERVICES, WITH_RECEIPT, free_port, until
+from shop import CHECKOUT, SERVICES, WITH_RECEIPT
+from support import free_port, until
 
 
 def test_takeover_with_other_settings(shop, key, tmp_path):

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from database import HISTORY, SCHEMA, SCHEMA_1, Connection, fails
 from incident import TWENTY_MINUTES_PASS, Terminal, create_database, login
-from shop import CHECKOUT, HTTP, WITH_RECEIPT, until
+from shop import CHECKOUT, HTTP, WITH_RECEIPT
+from support import until
 
 PAID = """--result '{"id": "ch_1", "reference": "r", "note": "n"}'"""
 WITHOUT_DATABASE = 'DATABASE_URL="$CLAIMLOCK_STEPS_DATABASE_URL" env -u CLAIMLOCK_STEPS_DATABASE_URL'

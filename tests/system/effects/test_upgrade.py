@@ -7,7 +7,8 @@ from uuid import uuid4
 
 import pytest
 from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, Connection, fails
-from shop import ROOT, SERVICES, SOURCE, until
+from shop import SERVICES, SOURCE
+from support import ROOT, until
 
 # The role owns nothing, and may call only the functions that exist now.
 PRIVILEGES = """

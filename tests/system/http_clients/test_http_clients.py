@@ -6,17 +6,15 @@ import re
 import select
 import socket
 import socketserver
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
+from support import ROOT, attempt, code_blocks
 
 from claimlock.testing import find_binary, start_claimlock
 
-ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/grpc.md").read_text()
+PAGE = "grpc.md"
 CLAIM = "/claimlock.v1.CoordinationService/Claim"
 
 
@@ -28,23 +26,19 @@ def server(monkeypatch):
 
 
 def run(*command, cwd=None):
-    result = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120, check=False)
+    result = attempt(*command, cwd=cwd, timeout=120)
     return result.stdout + (result.stderr if result.returncode else "")
-
-
-def blocks(language):
-    return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 
 
 @pytest.fixture
 def php(server, tmp_path):
-    for name, code in zip(["claimlock", "claim", "lock"], blocks("php"), strict=True):
+    for name, code in zip(["claimlock", "claim", "lock"], code_blocks(PAGE, "php"), strict=True):
         (tmp_path / f"{name}.php").write_text(code)
     return lambda name, more="": run("php", "-r", f"require '{name}.php'; {more}", cwd=tmp_path)
 
 
 def test_curl(server):
-    [script] = blocks("sh")
+    [script] = code_blocks(PAGE, "sh")
     output = run("sh", "-ec", script.replace("127.0.0.1:7420", server.grpc_addr))
     assert [outcome for line in output.splitlines() for outcome in json.loads(line)] == re.findall(r"# (\w+)", script)
 

@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support import DIST, LICENSE, VERSION, run
+from packages import DIST, LICENSE, VERSION, run
 
 from claimlock.testing import start_claimlock
 

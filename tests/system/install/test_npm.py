@@ -5,9 +5,10 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support import DIST, HERE, LICENSE, VERSION, assert_first_claim, run
+from packages import DIST, HERE, LICENSE, VERSION, assert_first_claim, run
+from support import ROOT
 
-CLIENT = HERE.parents[2] / "clients/typescript"
+CLIENT = ROOT / "clients/typescript"
 EXPORTS = json.loads((CLIENT / "package.json").read_text())["exports"]
 ENTRIES = [f"@claimlock/client{name[1:]}" for name in EXPORTS if name != "./package.json"]
 TARBALL = DIST / f"claimlock-client-{VERSION}.tgz"

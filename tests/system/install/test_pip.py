@@ -5,7 +5,7 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
 import pytest
-from support import DIST, LICENSE, VERSION, assert_first_claim, run
+from packages import DIST, LICENSE, VERSION, assert_first_claim, run
 
 WHEEL = DIST / f"claimlock-{VERSION}-py3-none-any.whl"
 PYTHON = "venv/bin/python"

@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support import DIST, HERE, LICENSE, VERSION, run
+from packages import DIST, HERE, LICENSE, VERSION, run
 
 from claimlock.testing import start_claimlock
 

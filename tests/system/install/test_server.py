@@ -5,7 +5,7 @@ import re
 import shutil
 from pathlib import Path
 
-from support import DIST, HERE, LICENSE, VERSION, run
+from packages import DIST, HERE, LICENSE, VERSION, run
 
 from claimlock.testing import start_claimlock
 

@@ -14,7 +14,7 @@ from functools import partial
 from subprocess import PIPE
 from typing import Any
 
-from servers import ROOT
+from support import ROOT
 
 from claimlock.testing import find_binary
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 
 from clients import CLIENTS, Cli, Driver
-from servers import wait_until
+from support import eventually
 
 SHORT_LEASE, LONG_LEASE = 8, 600
 QUEUE = "queue"
@@ -40,7 +40,7 @@ class Load(ExitStack):
                 lock = f"{name}/lease-{lease}s{'/end-on-close' * end_on_close}"
                 hold = partial(self._hold, lock)
                 self._spawn(lock, partial(client.lock, lock, hold, lease=lease, end_on_close=end_on_close))
-                wait_until(f"{lock} is held", lambda lock=lock: lock in self.locks_acquired or self.failures)
+                eventually(f"{lock} is held", lambda lock=lock: lock in self.locks_acquired or self.failures)
 
     def run_jobs(self) -> None:
         for name, client in self._busy.items():
@@ -54,7 +54,7 @@ class Load(ExitStack):
 
     def finish(self) -> None:
         self._finished.set()
-        wait_until("every call has returned", lambda: not any(thread.is_alive() for thread in self._threads))
+        eventually("every call has returned", lambda: not any(thread.is_alive() for thread in self._threads))
 
     def _hold(self, lock: str) -> None:
         self.locks_acquired.append(lock)

@@ -1,19 +1,16 @@
-"""Starts Redis, Claimlock replicas and the proxies of deploy/proxies on loopback."""
+"""Starts Claimlock replicas and the proxies of deploy/proxies on loopback."""
 
 import re
-import socket
-import subprocess
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
-from harness import free_port, until
+from support import ROOT, daemon, eventually, free_port
 
 from claimlock.testing import Service, start_claimlock
 
-ROOT = Path(__file__).parents[3]
 NGINX_MAIN = """
 daemon off;
 pid nginx.pid;
@@ -36,15 +33,6 @@ PROXIES = {
 }
 
 
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    until(condition, what=what, within=120)
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
 def is_serving(address: str) -> bool:
     with grpc.insecure_channel(address) as channel:
         try:
@@ -61,27 +49,9 @@ def counter(replica: Service, series: str) -> float:
 
 
 @contextmanager
-def running(command: str, directory: Path) -> Iterator[None]:
-    """Runs a server in ``directory``. Its output goes to the test's."""
-    with subprocess.Popen(command.split(), cwd=directory, stdin=subprocess.DEVNULL) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
-
-
-@contextmanager
-def start_redis(directory: Path) -> Iterator[str]:
-    port = free_port()
-    with running(f"redis-server --bind 127.0.0.1 --port {port} --logfile redis.log", directory):
-        wait_until("Redis listens", lambda: is_listening(port))
-        yield f"127.0.0.1:{port}"
-
-
-@contextmanager
-def start_replica(redis: str) -> Iterator[Service]:
-    with start_claimlock(flags=["--redis-url", f"redis://{redis}", "--drain-delay", "3s"]) as replica:
-        wait_until("the replica is ready", lambda: is_serving(replica.grpc_addr))
+def start_replica(redis_port: int) -> Iterator[Service]:
+    with start_claimlock(flags=["--redis-url", f"redis://127.0.0.1:{redis_port}", "--drain-delay", "3s"]) as replica:
+        eventually("the replica is ready", lambda: is_serving(replica.grpc_addr))
         yield replica
         # Skips the drain delay.
         replica.kill()
@@ -102,6 +72,6 @@ def start_proxy(
         assert not re.search(r"\b742[01]\b", text), f"{source} has an address that the test does not replace"
         (directory / source.name).write_text(text.replace(omit, ""))
     (directory / "main.conf").write_text(NGINX_MAIN)
-    with running(PROXIES[name], directory):
-        wait_until(f"{name} forwards calls", lambda: is_serving(address))
+    with daemon(*PROXIES[name].split(), cwd=directory):
+        eventually(f"{name} forwards calls", lambda: is_serving(address))
         yield address

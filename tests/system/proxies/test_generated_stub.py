@@ -7,7 +7,8 @@ from pathlib import Path
 
 import grpc
 import pytest
-from servers import counter, start_proxy, start_redis, start_replica
+from servers import counter, start_proxy, start_replica
+from support import redis
 
 from claimlock.testing import Proxy
 from claimlock.v1.coordination_pb2 import AcquireLockRequest, RenewLockRequest
@@ -22,9 +23,9 @@ LOCK = {"resource": "report", "lock_token": "generated-stub-token", "lease": {"s
 @pytest.mark.parametrize("balancer", ["haproxy-tcp", "round_robin"])
 def test_a_stub_moves_to_the_healthy_replica_and_keeps_its_lock(balancer: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
-        redis = stack.enter_context(start_redis(tmp_path))
-        links = [stack.enter_context(Proxy(redis)) for _ in range(2)]
-        replicas = [stack.enter_context(start_replica(link.addr)) for link in links]
+        redis_port = stack.enter_context(redis())
+        links = [stack.enter_context(Proxy(f"127.0.0.1:{redis_port}")) for _ in range(2)]
+        replicas = [stack.enter_context(start_replica(int(link.addr.split(":")[1]))) for link in links]
         if balancer == "round_robin":
             target = "ipv4:" + ",".join(replica.grpc_addr for replica in replicas)
             # The authority would default to the address list, which HTTP/2 does not allow.

@@ -6,17 +6,17 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from harness import free_port
-from servers import PROXIES, start_proxy, start_redis, start_replica
+from servers import PROXIES, start_proxy, start_replica
+from support import free_port, redis
 
 
 @pytest.mark.parametrize("name", PROXIES)
 def test_json_calls_pass_and_web_pages_do_not(name: str, tmp_path: Path) -> None:
     http1 = f"127.0.0.1:{free_port()}"
     with (
-        start_redis(tmp_path) as redis,
-        start_replica(redis) as first,
-        start_replica(redis) as second,
+        redis() as redis_port,
+        start_replica(redis_port) as first,
+        start_replica(redis_port) as second,
         start_proxy(name, [first, second], tmp_path, http1) as address,
         closing(HTTPConnection(http1 if name == "nginx" else address, timeout=30)) as connection,
     ):

@@ -9,7 +9,8 @@ import grpc
 import pytest
 from clients import CLIENTS
 from load import QUEUE, SHORT_LEASE, Load
-from servers import PROXIES, counter, is_serving, start_proxy, start_redis, start_replica, wait_until
+from servers import PROXIES, counter, is_serving, start_proxy, start_replica
+from support import eventually, redis
 
 from claimlock.testing import Service
 from claimlock.v1.admin_pb2 import GetLockRequest, LockInfo
@@ -34,7 +35,7 @@ def call(replica: Service, method: str, request: object) -> str:
 def add_waiters(load: Load, replica: Service) -> None:
     for name in CLIENTS:
         load.add_waiter(name)
-        wait_until(
+        eventually(
             f"the {name} waiter is queued",
             lambda: get_lock(replica, QUEUE).queue_length == len(load.waiters_started) or load.failures,
         )
@@ -42,11 +43,11 @@ def add_waiters(load: Load, replica: Service) -> None:
 
 def wait_for_work(load: Load, replicas: list[Service], jobs: int) -> None:
     """Waits until every client has finished ``jobs`` jobs, and each replica has granted claims since it started."""
-    wait_until(
+    eventually(
         f"every client has finished {jobs} jobs",
         lambda: all(load.jobs_done[name] >= jobs for name in CLIENTS) or load.failures,
     )
-    wait_until(
+    eventually(
         "both replicas have granted claims",
         lambda: all(counter(each, 'claimlock_claims_total{outcome="claimed"}') for each in replicas) or load.failures,
     )
@@ -54,9 +55,9 @@ def wait_for_work(load: Load, replicas: list[Service], jobs: int) -> None:
 
 def rolling_restart(proxy: str, directory: Path) -> None:
     with (
-        start_redis(directory) as redis,
-        start_replica(redis) as first,
-        start_replica(redis) as second,
+        redis() as redis_port,
+        start_replica(redis_port) as first,
+        start_replica(redis_port) as second,
         start_proxy(proxy, [first, second], directory) as address,
         Load(address) as load,
     ):
@@ -77,7 +78,7 @@ def rolling_restart(proxy: str, directory: Path) -> None:
         load.job_duration = 0.1
         for replica in first, second:
             replica.restart()
-            wait_until("the replica is ready", lambda replica=replica: is_serving(replica.grpc_addr))
+            eventually("the replica is ready", lambda replica=replica: is_serving(replica.grpc_addr))
         load.job_duration = 1.0
         load.jobs_done.clear()
         # A short lease that is no longer being renewed expires meanwhile.

@@ -4,7 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from load import QUEUE, Load
-from servers import is_serving, start_proxy, start_redis, start_replica, wait_until
+from servers import is_serving, start_proxy, start_replica
+from support import eventually, redis
 from test_rolling_restart import TOKEN, add_waiters, call
 
 from claimlock.testing import Service
@@ -13,9 +14,9 @@ from claimlock.v1.coordination_pb2 import AcquireLockRequest, ReleaseLockRequest
 
 def test_waiters_outlast_a_restart_of_both_replicas(tmp_path: Path) -> None:
     with (
-        start_redis(tmp_path) as redis,
-        start_replica(redis) as first,
-        start_replica(redis) as second,
+        redis() as redis_port,
+        start_replica(redis_port) as first,
+        start_replica(redis_port) as second,
         start_proxy("nginx", [first, second], tmp_path, omit=" max_fails=0") as address,
         Load(address) as load,
     ):
@@ -28,7 +29,7 @@ def test_waiters_outlast_a_restart_of_both_replicas(tmp_path: Path) -> None:
         assert not is_serving(address)
         first.start()
         second.start()
-        wait_until("nginx forwards calls again", lambda: is_serving(address))
+        eventually("nginx forwards calls again", lambda: is_serving(address))
         assert call(first, "ReleaseLock", ReleaseLockRequest(resource=QUEUE, lock_token=TOKEN)) == "released"
         load.finish()
     assert not load.failures, "\n".join(load.failures)

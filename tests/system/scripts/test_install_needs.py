@@ -7,8 +7,9 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from support import ROOT
 
-SCRIPT = Path(__file__).parents[3] / "scripts/install-needs.sh"
+SCRIPT = ROOT / "scripts/install-needs.sh"
 UTILITIES = ["bash", "cut", "dirname", "echo", "env", "ln", "mkdir", "mktemp", "rm", "sort", "uname", "xargs"]
 NOBODY = 65534
 

@@ -1,26 +1,24 @@
-"""Helpers for the installation tests."""
+"""The packages in dist/, and the projects that install them."""
 
 import os
 import re
-import subprocess
 from pathlib import Path
+
+import support
+from support import ROOT
 
 from claimlock.testing import start_claimlock
 
 HERE = Path(__file__).parent
-LICENSE = (HERE.parents[2] / "LICENSE").read_text()
-DIST = HERE.parents[2] / "dist"
-VERSION = re.search(r'^version = "(.*)"', (HERE.parents[2] / "Cargo.toml").read_text(), re.MULTILINE)[1]
+LICENSE = (ROOT / "LICENSE").read_text()
+DIST = ROOT / "dist"
+VERSION = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
 
 
 def run(directory: Path, command: str | Path, *arguments: str | Path, **environment: str) -> str:
     """Runs a command and returns its standard output. A string ``command`` is split at spaces."""
     argv = [*(command.split() if isinstance(command, str) else [command]), *arguments]
-    result = subprocess.run(
-        argv, cwd=directory, env=os.environ | environment, stdin=subprocess.DEVNULL, capture_output=True, text=True
-    )
-    assert result.returncode == 0, f"{argv} in {directory}:\n{result.stdout}\n{result.stderr}"
-    return result.stdout
+    return support.run(*argv, cwd=directory, env=os.environ | environment)
 
 
 def assert_first_claim(directory: Path, interpreter: str, program: str, readme: Path) -> None:

@@ -1,4 +1,4 @@
-"""Runs commands and background processes for the deployment tests."""
+"""What the system suites share: commands, background processes, ports, waits and the manual's examples."""
 
 import os
 import re
@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from harness import until
+from harness import free_port, until
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 T = TypeVar("T")
 
 
@@ -71,6 +71,22 @@ def daemon(*argv: str | Path, **options: Any) -> Iterator[Daemon]:
                 process.wait()
             # pytest shows this if the test failed.
             print(f"--- {argv[0]}\n{running.log[-2000:]}")
+
+
+@contextmanager
+def redis(*options: str | Path, certificates: Path | None = None) -> Iterator[int]:
+    """Yields the port. With certificates, it requires mutual TLS."""
+    port = free_port()
+    listen = ["--port", str(port)]
+    if certificates:
+        listen = ["--port", "0", "--tls-port", str(port), "--tls-ca-cert-file", certificates / "ca.crt"]
+        listen += ["--tls-cert-file", certificates / "tls.crt", "--tls-key-file", certificates / "tls.key"]
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        daemon("redis-server", "--bind", "127.0.0.1", *listen, *options, cwd=directory) as server,
+    ):
+        server.wait_for_log("Ready to accept connections")
+        yield port
 
 
 def claimlock(*arguments: str | Path, **environment: str) -> subprocess.CompletedProcess[str]:
