@@ -15,7 +15,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0, persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       # A release builds from source only. scripts/dependency-cache.sh keeps the Rust builds in ~/.cache.
       - if: github.ref_type != 'tag'
         uses: actions/cache@v5
