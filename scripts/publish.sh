@@ -23,7 +23,10 @@ for part; do
     for name in ${credentials[$part]}; do [[ ${!name:-} ]] || refuse "$part needs $name"; done
 done
 twine check dist/*.whl "dist/claimlock-$version.tar.gz"
-[[ $* != *images* ]] || make docker DOCKER=docker "IMAGE=$image"
+[[ $* != *images* ]] || for arch in amd64 arm64; do
+    docker image inspect "claimlock-$arch:$version-$commit"{-slim,} >/dev/null ||
+        DOCKER_DEFAULT_PLATFORM=linux/$arch make docker DOCKER=docker "IMAGE=claimlock-$arch"
+done
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"; [[ $# -eq 0 ]] || echo "$1 failed; resume with: make publish IMAGE=$image PARTS=\"$*\"" >&2' EXIT
@@ -39,7 +42,15 @@ while [[ $# -gt 0 ]]; do
             'https://central.sonatype.com/api/v1/publisher/upload?publishingType=AUTOMATIC' ;;
     images)
         docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-        for tag in "$version"{"-$commit",}{-slim,} slim latest; do docker push "$image:$tag"; done ;;
+        for alias in slim latest; do
+            suffix=-$alias && suffix=${suffix%-latest}
+            tag=$version-$commit$suffix
+            for arch in amd64 arm64; do
+                docker tag "claimlock-$arch:$tag" "$image:$tag-$arch"
+                docker push "$image:$tag-$arch"
+            done
+            docker buildx imagetools create "--tag=$image:"{"$tag","$alias","$version$suffix"} "$image:$tag"-{amd64,arm64}
+        done ;;
     chart)
         helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
         helm push "dist/claimlock-$version.tgz" "oci://${image%/*}/charts" ;;

@@ -18,6 +18,9 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/download-artifact@v7
         with: {name: dist, path: dist}
+      - uses: actions/download-artifact@v7
+        with: {pattern: images-*, path: target}
+      - run: for file in target/images-*/images.tar; do docker load --input "$file"; done
       - run: make publish IMAGE=ghcr.io/${{ github.repository }}
         env:
           GH_TOKEN: ${{ github.token }}
