@@ -12,11 +12,28 @@ mkdir "$out" "$source"
 # A copy keeps the output of earlier builds out of the packages.
 git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x -C "$source"
 
+# Relative links work only in the repository, so point them at this release's tag.
+(cd "$source" && python3 - "$version") <<'PYTHON'
+import os, pathlib, re, sys
+
+def absolute(link: re.Match[str]) -> str:
+    label, path, fragment = link.groups()
+    target = os.path.normpath(page.parent / (path or page.name))
+    # Leaves URLs as they are, and code such as `handlers[name](request)`.
+    if not (path or fragment) or not os.path.exists(target):
+        return link[0]
+    view = "raw" if label.startswith("!") else "blob"
+    return f"{label}(https://github.com/claimlock/claimlock/{view}/v{sys.argv[1]}/{target}{fragment})"
+
+for page in pathlib.Path().rglob("*.md"):
+    page.write_text(re.sub(r"(!\[[^]]*\]|\])\(([^)#]*)([^)]*)\)", absolute, page.read_text()))
+PYTHON
+
 # The archive has the layout of /usr/local.
 prefix=$work/claimlock-$version-linux-$(uname -m)
 install -D "$binary" "$prefix/bin/claimlock"
 mkdir -p "$prefix"/share/{doc/claimlock,man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
-cp LICENSE README.md CHANGELOG.md deploy/systemd/claimlock.service "$prefix/share/doc/claimlock"
+cp LICENSE "$source"/{README,CHANGELOG}.md deploy/systemd/claimlock.service "$prefix/share/doc/claimlock"
 "$binary" man --dir "$prefix/share/man/man1" >/dev/null
 "$binary" completions bash >"$prefix/share/bash-completion/completions/claimlock"
 "$binary" completions zsh >"$prefix/share/zsh/site-functions/_claimlock"
@@ -56,8 +73,13 @@ mvn --batch-mode --quiet --file "$source/clients/java" --projects '!conformance'
 find "$work/maven" -name 'maven-metadata.*' -delete
 jar --create --no-manifest --file "$out/claimlock-$version-maven.zip" -C "$work/maven" io
 
+# Cargo records the commit, which the server reports. The rewritten links must not mark it as dirty.
+git clone --quiet --shared --no-checkout . "$work/clone"
+mv "$work/clone/.git" "$source"
+(cd "$source" && git read-tree HEAD && git ls-files '*.md' | git update-index --assume-unchanged --stdin)
 # `make test-install` compiles the crates.
-cargo package --locked --no-verify --allow-dirty --package claimlock-client --package claimlock --target-dir "$work"
+cargo package --manifest-path "$source/Cargo.toml" --locked --no-verify --allow-dirty \
+    --package claimlock-client --package claimlock --target-dir "$work"
 cp "$work"/package/*.crate "$out"
 
 echo "$commit" >"$out/COMMIT"

@@ -59,7 +59,12 @@ while [[ $# -gt 0 ]]; do
         npm publish --userconfig "$work/npmrc" --access public "./dist/claimlock-client-$version.tgz" ;;
     pypi) TWINE_PASSWORD=$PYPI_TOKEN twine upload --non-interactive --skip-existing dist/*.whl "dist/claimlock-$version.tar.gz" ;;
     # Cargo cannot upload an existing file, so it packages this commit again.
-    crates) cargo publish --locked --no-verify --package claimlock-client --package claimlock ;;
+    crates)
+        git clone --quiet . "$work/source"
+        tar -xOf "dist/claimlock-$version.crate" "claimlock-$version/README.md" >"$work/source/README.md"
+        tar -xOf "dist/claimlock-client-$version.crate" "claimlock-client-$version/README.md" >"$work/source/clients/rust/README.md"
+        git -C "$work/source" update-index --assume-unchanged {.,clients/rust}/README.md
+        cargo publish --manifest-path "$work/source/Cargo.toml" --locked --no-verify --package claimlock-client --package claimlock ;;
     go)
         for module in clients/go/{,*/}go.mod; do
             gh api 'repos/{owner}/{repo}/git/refs' -f "ref=refs/tags/${module%go.mod}v$version" -f "sha=$(git rev-parse HEAD)"
