@@ -17,7 +17,7 @@ dist: ## Build the files of a release in dist/.
 	scripts/dist.sh target/release/claimlock $(version) $(commit) $(IMAGE)
 
 publish: ## Upload dist/ and the images from a tagged commit; see "Release" in CONTRIBUTING.md.
-	@$(needs) build curl gh gpg helm node twine
+	@$(needs) build curl gh gpg helm jq node twine
 	scripts/publish.sh $(version) $(commit) $(IMAGE) $(PARTS)
 
 # Later builds move every tag except the one with the commit, so roll back to that one.

@@ -1,5 +1,8 @@
 on:
   push: {tags: [v*]}
+  workflow_dispatch:
+    inputs:
+      parts: {description: The PARTS that remain after a failed release. Select its tag., required: true}
 permissions: {contents: read}
 jobs:
   # A separate job keeps the credentials from the dependencies' install scripts.
@@ -8,14 +11,18 @@ jobs:
     with: {arguments: "test test-install IMAGE=ghcr.io/${{ github.repository }}"}
   images:
     uses: ./.github/workflows/images.yml
+  # The registries trust this file's name and the environment. PyPI does not accept a reusable workflow.
   publish:
     needs: [dist, images]
     runs-on: ubuntu-24.04
     environment: release
-    permissions: {contents: write, packages: write}
+    permissions: {contents: write, packages: write, id-token: write}
     steps:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0, persist-credentials: false}
+      # npm's trusted publishing, which adds provenance, needs npm 11.5.1 and Node.js 22.14.
+      - uses: actions/setup-node@v6
+        with: {node-version: 24, package-manager-cache: false}
       - uses: actions/download-artifact@v7
         with: {name: dist, path: dist}
       - uses: actions/download-artifact@v7
@@ -23,6 +30,7 @@ jobs:
       - run: for file in target/images-*/images.tar; do docker load --input "$file"; done
       - run: make publish IMAGE=ghcr.io/${{ github.repository }}
         env:
+          PARTS: ${{ inputs.parts }}
           GH_TOKEN: ${{ github.token }}
           NPM_TOKEN: ${{ secrets.NPM_TOKEN }}
           PYPI_TOKEN: ${{ secrets.PYPI_TOKEN }}
