@@ -51,8 +51,8 @@ select_tests() { # path
         src/store* | lua/*) rust "$behaviour_on_redis | ($(it 'lua|model|compat|server|faults|ledger::redis_\w+') - $(it 'faults::(quorum|topology)'))" ;;
         src/coordinator* | src/domain* | src/admission.rs) rust "$(it 'behaviour|model|compat|faults::(rollback|overload|redis_outages)')" ;;
         src/rpc* | src/access*) rust "$behaviour_on_redis | $(it 'server|rust_client|faults::(rollback|overload|large_requests|malicious_clients)')" ;;
-        src/gateway* | src/cli/gateway.rs) before+=(python-client) && rust 'binary(gateway) | test(gateway)' ;;
-        tests/system/effects/*) before+=(python-lint all-clients) filters+=('test(/::checkout_/)') ;;
+        src/gateway* | src/cli/server/gateway.rs) before+=(python-client) && rust 'binary(gateway) | test(gateway)' ;;
+        tests/system/effects/* | tests/system/support.py) before+=(python-lint all-clients) filters+=('test(/::checkout_/)') ;;
         src/cli* | src/main.rs) rust "$(it 'cli|docs')" ;;
         src/compat*) toolchains+=(rust) && rust "$(it 'compat|server|cli::settings')" ;;
         src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;

@@ -1,50 +1,18 @@
-//! The command-line interface, with one module per subcommand.
+//! The command-line interface, with one module per subcommand, grouped by task as in `--help`.
 
-mod abandon;
-mod acquire;
-mod bench;
-mod claim;
-mod claims;
-mod command;
-mod complete;
-mod completions;
-mod config;
-mod confirm;
+mod admin;
+mod calls;
 mod connection;
-mod console;
-mod credential;
-mod data_loss;
-mod doctor;
 mod exit;
-mod gateway;
-mod health;
 mod help;
-mod humanize;
-mod init;
-mod input;
-mod job;
-mod lead;
-mod listing;
-mod lock;
-mod locked_job;
-mod locks;
-mod log_hash;
-mod man;
-mod migrate;
-mod once;
-mod output;
-mod progress;
 #[cfg(test)]
 mod reference;
-mod release;
-mod renew;
-mod renew_certificate;
-mod schema;
-mod serve;
+mod server;
+mod setup;
+mod shell;
 mod signals;
-mod steps;
-mod table;
-mod verify;
+mod terminal;
+mod tools;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
@@ -80,35 +48,35 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Subcommands {
-    Init(Box<init::Init>),
-    RenewCertificate(renew_certificate::RenewCertificate),
-    Serve(serve::Serve),
-    Gateway(Box<gateway::Gateway>),
-    Config(config::Config),
-    Migrate(migrate::Migrate),
-    Schema(schema::Schema),
-    Credential(credential::CredentialCommand),
-    Once(once::Once),
-    Lock(lock::LockCommand),
-    Lead(lead::LeadCommand),
-    Claim(claim::ClaimCommand),
-    Complete(complete::CompleteCommand),
-    Abandon(abandon::AbandonCommand),
-    Acquire(acquire::AcquireCommand),
-    Renew(renew::RenewCommand),
-    Release(release::ReleaseCommand),
-    Claims(claims::ClaimsCommand),
-    Steps(Box<steps::StepsCommand>),
-    Locks(locks::LocksCommand),
-    DataLoss(data_loss::DataLossCommand),
-    Console(console::ConsoleCommand),
-    Health(health::HealthCommand),
-    Doctor(Box<doctor::Doctor>),
-    Verify(Box<verify::Verify>),
-    LogHash(Box<log_hash::LogHash>),
-    Bench(Box<bench::BenchCommand>),
-    Completions(completions::Completions),
-    Man(man::Man),
+    Init(Box<setup::init::Init>),
+    RenewCertificate(setup::renew_certificate::RenewCertificate),
+    Serve(server::serve::Serve),
+    Gateway(Box<server::gateway::Gateway>),
+    Config(setup::config::Config),
+    Migrate(setup::migrate::Migrate),
+    Schema(setup::schema::Schema),
+    Credential(setup::credential::CredentialCommand),
+    Once(shell::once::Once),
+    Lock(shell::lock::LockCommand),
+    Lead(shell::lead::LeadCommand),
+    Claim(calls::claim::ClaimCommand),
+    Complete(calls::complete::CompleteCommand),
+    Abandon(calls::abandon::AbandonCommand),
+    Acquire(calls::acquire::AcquireCommand),
+    Renew(calls::renew::RenewCommand),
+    Release(calls::release::ReleaseCommand),
+    Claims(admin::claims::ClaimsCommand),
+    Steps(Box<admin::steps::StepsCommand>),
+    Locks(admin::locks::LocksCommand),
+    DataLoss(admin::data_loss::DataLossCommand),
+    Console(admin::console::ConsoleCommand),
+    Health(admin::health::HealthCommand),
+    Doctor(Box<admin::doctor::Doctor>),
+    Verify(Box<tools::verify::Verify>),
+    LogHash(Box<admin::log_hash::LogHash>),
+    Bench(Box<tools::bench::BenchCommand>),
+    Completions(tools::completions::Completions),
+    Man(tools::man::Man),
 }
 
 /// A parsed command line.
@@ -120,7 +88,7 @@ const _: fn(&Invocation) -> &(dyn Send + Sync) = |invocation| invocation;
 enum Parsed {
     Subcommand(Box<ParsedSubcommand>),
     /// The internal job supervisor that `once` and `lock` spawn.
-    Supervise(job::supervisor::Supervise),
+    Supervise(shell::job::supervisor::Supervise),
 }
 
 struct ParsedSubcommand {
@@ -138,9 +106,9 @@ pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Err
     let line: Vec<_> = line.into_iter().collect();
     if line
         .get(1)
-        .is_some_and(|first| first == job::supervisor::NAME)
+        .is_some_and(|first| first == shell::job::supervisor::NAME)
     {
-        let supervise = job::supervisor::Supervise::try_parse_from(&line[1..])?;
+        let supervise = shell::job::supervisor::Supervise::try_parse_from(&line[1..])?;
         return Ok(Invocation(Parsed::Supervise(supervise)));
     }
     let mut matches = command().try_get_matches_from(line)?;
@@ -157,9 +125,9 @@ pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Err
 fn command() -> clap::Command {
     // By default, help prints the values of environment variables, including secrets.
     help::group_subcommands(hide_values(Cli::command()))
-        .mut_subcommand("serve", serve::shorten_help)
-        .mut_subcommand("migrate", migrate::hide_unused_settings)
-        .mut_subcommand("log-hash", log_hash::hide_unused_settings)
+        .mut_subcommand("serve", server::serve::shorten_help)
+        .mut_subcommand("migrate", setup::migrate::hide_unused_settings)
+        .mut_subcommand("log-hash", admin::log_hash::hide_unused_settings)
 }
 
 fn hide_values(command: clap::Command) -> clap::Command {
@@ -205,7 +173,7 @@ impl Invocation {
             Subcommands::Gateway(gateway) => with_log_queue(gateway.run(matches)).await,
             Subcommands::Config(config) => config.run(),
             Subcommands::Migrate(migrate) => migrate.run().await,
-            Subcommands::Schema(schema::Schema) => schema::run(),
+            Subcommands::Schema(setup::schema::Schema) => setup::schema::run(),
             Subcommands::Credential(credential) => credential.run(),
             Subcommands::Once(once) => once.run(matches).await,
             Subcommands::Lead(lead) => lead.run(matches).await,
@@ -312,7 +280,7 @@ impl Error {
                 let _ = print_usage_error(error);
             }
             _ => {
-                output::note(self);
+                terminal::output::note(self);
                 log_queue::flush();
             }
         }

@@ -300,10 +300,13 @@ fn released_programs() -> Vec<Trial> {
 
 /// Runs `rust_v4` on application schema 1, and again after the upgrade to today's.
 async fn rust_steps(server: &Server) -> Result<(), Failed> {
-    let mut postgres = command(&format!("{CLIENTS}/../tests/system/effects/postgres.sh"), ".")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()?;
+    let mut postgres = command(
+        &format!("{CLIENTS}/../tests/system/effects/postgres.sh"),
+        ".",
+    )
+    .stdin(Stdio::piped())
+    .stdout(Stdio::piped())
+    .spawn()?;
     let mut url = String::new();
     BufReader::new(postgres.stdout.as_mut().unwrap()).read_line(&mut url)?;
     let (mut db, connection) = tokio_postgres::connect(url.trim(), tokio_postgres::NoTls).await?;

@@ -1,0 +1,10 @@
+//! Subcommands that check and repair a deployment.
+
+pub(super) mod claims;
+pub(super) mod console;
+pub(super) mod data_loss;
+pub(super) mod doctor;
+pub(super) mod health;
+pub(super) mod locks;
+pub(super) mod log_hash;
+pub(super) mod steps;

@@ -1,0 +1,52 @@
+//! The flags and exit codes for the application's database.
+
+use clap::Args;
+
+use crate::app::steps_database;
+use crate::application::{self, Database};
+use crate::cli::terminal::input::usage;
+use crate::cli::terminal::output::{note, printable};
+use crate::cli::{Error, exit};
+use crate::config::StepsArgs;
+
+/// The flags that name the application's database.
+#[derive(Args)]
+pub(in crate::cli) struct DatabaseArgs {
+    #[command(flatten)]
+    args: StepsArgs,
+}
+
+impl DatabaseArgs {
+    pub(in crate::cli) fn optional(&self) -> Result<Option<Database>, Error> {
+        Ok(self.args.load()?.as_ref().map(steps_database).transpose()?)
+    }
+
+    /// For commands that also work without it, and may inherit a server's list of URLs.
+    pub(in crate::cli) fn if_usable(&self) -> Option<Database> {
+        let warn = |error: &Error| note(format_args!("warning: {error}"));
+        self.optional().inspect_err(warn).ok().flatten()
+    }
+
+    pub(in crate::cli) fn required(&self) -> Result<Database, Error> {
+        self.optional()?.ok_or_else(Self::missing)
+    }
+
+    pub(in crate::cli) fn missing() -> Error {
+        usage(
+            "name the application's database with --steps-database-url, \
+             CLAIMLOCK_STEPS_DATABASE_URL, or steps-database-url in the [client] table",
+        )
+    }
+}
+
+impl From<application::Error> for Error {
+    fn from(error: application::Error) -> Self {
+        let code = match error {
+            application::Error::Forbidden(_) => exit::NOT_ALLOWED,
+            application::Error::Unsuitable(_) => exit::USAGE,
+            _ => exit::UNAVAILABLE,
+        };
+        let text = printable(&error.to_string());
+        Self::Outcome { code, text }
+    }
+}

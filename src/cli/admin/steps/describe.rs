@@ -1,0 +1,175 @@
+//! Steps as text and JSON, for the CLI and the console. Callers escape the text.
+
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use crate::application::{Entry, Found, History, State};
+use crate::cli::terminal::humanize::{short, text};
+use crate::cli::terminal::table::Table;
+use crate::domain::text::needs_escape;
+
+pub(in crate::cli) const WHY_UNKNOWN: &str = "a finished function is found by one of its calls, \
+    old records may have been swept, and a call outside call_once has none";
+
+/// Resumers usually run every minute.
+const LATE_SECONDS: i64 = 120;
+
+pub(in crate::cli) fn seconds(seconds: impl Into<i64>) -> String {
+    short(Duration::from_secs(seconds.into().unsigned_abs()))
+}
+
+pub(super) fn timestamp(micros: i64) -> String {
+    let time = SystemTime::UNIX_EPOCH + Duration::from_micros(micros.unsigned_abs());
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// The steps that have begun, such as `charge recorded, receipt pending`.
+pub(in crate::cli) fn progress(history: &History) -> String {
+    let describe = |step: &Entry| format!("{} {}", step.name, step.state.name());
+    match Vec::from_iter(history.begun().map(describe)).join(", ") {
+        steps if steps.is_empty() => "no step has begun".to_owned(),
+        steps => steps,
+    }
+}
+
+fn schedule(function: &Entry) -> String {
+    match function.due_in {
+        None => "resumers have given up".to_owned(),
+        Some(left) if left < -LATE_SECONDS => {
+            format!("due for {}: is a resumer running?", seconds(left))
+        }
+        Some(..=0) => "due now".to_owned(),
+        Some(left) => format!("due in {}", seconds(left)),
+    }
+}
+
+/// The last column of a listing.
+pub(in crate::cli) fn status(found: &Found) -> String {
+    let entry = &found.entry;
+    match (entry.state, found.function()) {
+        (State::Unfinished, _) => format!("{}; {}", progress(&found.history), schedule(entry)),
+        (State::NotBegun | State::Ended, _) => progress(&found.history),
+        (_, Some(function)) => format!("function {} {}", function.name, function.state_name()),
+        (_, None) => "no function".to_owned(),
+    }
+}
+
+/// A line of a claim's timeline.
+pub(in crate::cli) struct Event<'a> {
+    /// In microseconds since the Unix epoch.
+    pub(in crate::cli) at: i64,
+    pub(in crate::cli) title: String,
+    pub(in crate::cli) reference: &'a str,
+    pub(in crate::cli) detail: String,
+}
+
+pub(in crate::cli) fn events(history: &History) -> Vec<Event<'_>> {
+    let entries = history.entries.iter().map(|entry| {
+        let (state, age) = (entry.state, seconds(entry.age));
+        Event {
+            at: entry.created_at,
+            title: format!("{} {}: {}", state.kind(), entry.name, entry.state_name()),
+            reference: &entry.reference,
+            detail: match (&entry.result, &entry.input) {
+                (Some(result), _) => format!("result {result}"),
+                (_, Some(input)) if state == State::NotBegun => format!("input {input}"),
+                (_, Some(input)) => format!("input {input}; {}", schedule(entry)),
+                _ => format!("try {}, for {age}", entry.tries),
+            },
+        }
+    });
+    let changes = history.audit.iter().map(|record| Event {
+        at: record.at,
+        title: format!("operator: {}", record.action),
+        reference: &record.reference,
+        detail: format!("{} as {}: {}", record.operator, record.role, record.reason),
+    });
+    let mut events = Vec::from_iter(entries.chain(changes));
+    events.sort_by_key(|event| event.at);
+    events
+}
+
+/// The events as a table, which is safe to print.
+pub(in crate::cli) fn timeline(history: &History) -> String {
+    let row = |e: Event<'_>| {
+        [&timestamp(e.at), &e.title, e.reference, &e.detail]
+            .map(text)
+            .into()
+    };
+    let rows = Vec::from_iter(events(history).into_iter().map(row));
+    Table::new(vec!["TIME", "EVENT", "REFERENCE", "DETAIL"]).page(&rows)
+}
+
+/// An entry in JSON output. Results are not parsed, which could round their numbers.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(in crate::cli) struct Line<'a> {
+    kind: &'a str,
+    reference: &'a str,
+    etag: String,
+    name: &'a str,
+    state: &'a str,
+    scope: &'a str,
+    key: &'a str,
+    tries: u32,
+    created_at: String,
+    age_seconds: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_in_seconds: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    function: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    input: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::cli) result: Option<&'a RawValue>,
+    /// In a plan: the export's rows that were neither paid nor reversals.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(in crate::cli) other_rows: String,
+}
+
+impl<'a> Line<'a> {
+    pub(in crate::cli) fn new(entry: &'a Entry, history: &History) -> Self {
+        let raw = |json: &'a Option<String>| serde_json::from_str(json.as_deref()?).ok();
+        Self {
+            kind: entry.state.kind(),
+            reference: &entry.reference,
+            etag: history.etag(entry),
+            name: &entry.name,
+            state: entry.state_name(),
+            scope: &entry.scope,
+            key: &entry.key,
+            tries: entry.tries,
+            created_at: timestamp(entry.created_at),
+            age_seconds: entry.age,
+            due_in_seconds: entry.due_in,
+            function: entry.function.as_deref(),
+            input: raw(&entry.input),
+            result: raw(&entry.result),
+            other_rows: String::new(),
+        }
+    }
+
+    pub(super) fn all(history: &'a History) -> Vec<Self> {
+        Vec::from_iter(history.entries.iter().map(|e| Self::new(e, history)))
+    }
+}
+
+/// One line of JSON, without characters that a terminal would interpret.
+pub(in crate::cli) fn json_line(value: &impl Serialize) -> String {
+    let json = serde_json::to_string(value).expect("all keys are strings");
+    let mut line = String::new();
+    for c in json.chars() {
+        match c {
+            // Inside a string, these are already escaped.
+            '\n' | '\r' | '\t' => line.push(' '),
+            c if needs_escape(c) => {
+                let escape = |unit: &u16| format!("\\u{unit:04x}");
+                line.extend(c.encode_utf16(&mut [0; 2]).iter().map(escape));
+            }
+            c => line.push(c),
+        }
+    }
+    line + "\n"
+}

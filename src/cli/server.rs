@@ -1,0 +1,4 @@
+//! Subcommands that run a server.
+
+pub(super) mod gateway;
+pub(super) mod serve;

@@ -1,0 +1,83 @@
+//! The files for instances on Linux hosts, and for their Prometheus.
+
+use serde_json::json;
+
+use super::Init;
+use super::certificate::{Certificate, LOCAL_NAME};
+use super::files::{Directory, Files};
+
+const ALERTS: &str = include_str!("../../../../deploy/observability/alerts.yaml");
+
+/// Returns the user's remaining steps.
+pub(super) fn add(
+    init: &Init,
+    certificate: &Certificate,
+    mut server: Directory,
+    files: &mut Files,
+) -> Vec<String> {
+    let has_ipv6 = init.hosts.iter().any(|host| host.contains(':'));
+    let any = if has_ipv6 { "[::]" } else { "0.0.0.0" };
+    let (port, http_port) = (init.port, init.http_port);
+    let mut client = Directory::default();
+    client.set(
+        "endpoint",
+        match certificate.is_private() {
+            true => format!("https://{LOCAL_NAME}:{port}"),
+            false => init.endpoint(),
+        },
+    );
+    if let Some(ca) = &certificate.ca {
+        client.set_file("ca-file", "ca.crt", ca.clone());
+    }
+    let configuration = format!(
+        r#"# The same on every instance. docs/configuration.md has all settings.
+strict = true  # refuse unsafe settings instead of warning
+grpc-addr = "{any}:{port}"
+http-addr = "{any}:{http_port}"  # health and metrics, without TLS or authentication
+drain-delay = "10s"  # keep serving after SIGTERM until a load balancer has noticed
+drain-grace = "30s"  # exit within this time
+max-connection-age = "10m"  # make clients reconnect, so that they reach new instances
+
+{}
+# For claimlock health and claimlock doctor. Server settings go above this table.
+[client]
+{}"#,
+        server.settings, client.settings
+    );
+    server.files.add("claimlock.toml", configuration);
+    files.add_directory("server", server.files);
+    let addresses = Vec::from_iter(init.addresses(port)).join(" ");
+    files.add(
+        "install.sh",
+        include_str!("install.sh").replace("ADDRESSES", &addresses),
+    );
+
+    let targets = json!(Vec::from_iter(init.addresses(http_port)));
+    let job = format!(
+        "# Add these entries to your prometheus.yml. The rules need this job name.
+rule_files:
+  - claimlock-alerts.yaml
+scrape_configs:
+  - job_name: claimlock
+    scrape_interval: 15s
+    static_configs:
+      - targets: {targets}
+"
+    );
+    files.add("prometheus/claimlock-job.yaml", job);
+    files.add("prometheus/claimlock-alerts.yaml", ALERTS);
+    vec![
+        format!(
+            "Install and start the instances, over SSH:\n     {} claimlock_*.deb\n   \
+             Or copy {} to each host, and run claimlock serve --config server/claimlock.toml.\n   \
+             Open port {port} to applications and operators, and {http_port} only to monitoring.",
+            init.path("install.sh"),
+            init.path("server/")
+        ),
+        format!(
+            "Copy {} next to your prometheus.yml, add the entries of\n   \
+             claimlock-job.yaml to that file, and reload Prometheus. Page someone for severity=critical.",
+            init.path("prometheus/claimlock-alerts.yaml")
+        ),
+    ]
+}
