@@ -12,7 +12,7 @@ import pytest
 
 from claimlock import Response
 from claimlock.http import encoding
-from claimlock.http.form import FormHasher
+from claimlock.http.form import FormHasher, _warn_if_vulnerable
 from claimlock.http.scope import InvalidScope, normalize_scope
 
 
@@ -66,6 +66,15 @@ def digest(body: bytes, step: int = 1) -> bytes | None:
 def test_form_digest(disposition: str, parts: tuple[str, ...]) -> None:
     hashes = b"".join(sha256(part.encode()).digest() for part in (*parts, "x"))
     assert digest(form(disposition)) == sha256(b"multipart/form-data" + hashes).digest()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(("version", "logged"), [("0.0.30", 1), ("0.0.31", 0), ("0.0.100", 0), ("1.0.0", 0), ("", 0)])
+def test_a_vulnerable_parser_works_and_is_logged_once(version: str, logged: int, monkeypatch: Any, caplog: Any) -> None:
+    monkeypatch.setattr("python_multipart.__version__", version)
+    _warn_if_vulnerable.cache_clear()
+    assert all(digest(form("name=a")) for _ in range(2))
+    assert caplog.text.count(f"python-multipart {version} ") == logged
 
 
 AMBIGUOUS = {

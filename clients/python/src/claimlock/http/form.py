@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from typing import IO
 from urllib.parse import unquote_to_bytes
 
+import python_multipart
 from python_multipart import MultipartParser
 from python_multipart.multipart import parse_options_header
 
@@ -61,10 +63,21 @@ def parsed_form_digest(
     return _digest(parts)
 
 
+@cache
+def _warn_if_vulnerable(version: str) -> None:
+    """pip lets a later install go below our minimum. This logs, since a warning would fail requests under -W error."""
+    if (release := re.match(r"0\.0\.(\d+)", version)) and int(release[1]) < 31:
+        logging.getLogger("claimlock.http").warning(
+            "python-multipart %s parses request bodies and has known vulnerabilities: upgrade to 0.0.31 or later",
+            version,
+        )
+
+
 class FormHasher:
     """Hashes a multipart body as it arrives. Gives up on a form whose digest might omit some of its content."""
 
     def __init__(self, content_type: str) -> None:
+        _warn_if_vulnerable(getattr(python_multipart, "__version__", ""))
         self._parts: list[_Part] = []
         self._headers: dict[bytes, bytes] = {}
         self._name, self._value = bytearray(), bytearray()
