@@ -13,7 +13,8 @@ Each setting has three forms. In order of precedence:
 3. A key in the TOML file named by `--config` or `CLAIMLOCK_CONFIG`: `store-timeout = "2s"`.
 
 `claimlock config` prints the effective values and their sources. Durations need a unit (`500ms`, `5m`, `30d`), sizes
-are bytes or have a unit (`512KiB`), and paths are relative to the working directory. Do not pass secrets as flags,
+are bytes or have a unit (`512KiB`), and paths are relative to the working directory. In the file, a path that starts with
+`$CONFIG_DIR/` is relative to that file. Do not pass secrets as flags,
 which other users can read. [Tracing](observability.md#traces) uses the standard OpenTelemetry variables.
 
 Booleans are `true`, `yes`, `on` or `1` and their opposites, in any case. In a listen address, `localhost` means
