@@ -26,7 +26,7 @@ quick-build := --release --locked --config .config/quick-build.toml
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
 export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
 
-test-tools := build redis-server postgresql pgbouncer faketime promtool prometheus openssl curl ps cargo-nextest
+test-tools := build redis-server postgresql pgbouncer faketime promtool prometheus openssl curl jq ps cargo-nextest
 # If one of these cannot be installed, `test` puts it in MISSING_TOOLS and skips what needs it.
 optional-tools := node python go java valkey sqlfluff actionlint
 export MISSING_TOOLS :=
