@@ -1,11 +1,11 @@
-"""Checks what `make test-affected` selects, and what `make test` skips without a tool."""
+"""Checks what `make lint` finds, what `make test-affected` selects, and what `make test` skips without a tool."""
 
 import os
 import shutil
 import subprocess
 
 import pytest
-from support import ROOT
+from support import ROOT, attempt
 
 
 def shell(command, directory):
@@ -49,3 +49,16 @@ def test_gate_skips_only_missing_tool(tool):
     plan = shell(f"make --dry-run --always-make gate MISSING_TOOLS={tool}", ROOT)
     assert [name for name, command in COMMANDS.items() if command not in plan] == [tool]
     assert f"SKIPPED without {tool}" in plan.splitlines()[-1]
+
+
+@pytest.mark.parametrize(("language", "extension"), [("python", "py"), ("scripts", "sh")])
+def test_lint_finds_a_new_directory(tmp_path, language, extension):
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    for name in ["clients", "tests"]:
+        (tmp_path / name).symlink_to(ROOT / name)
+    shell(f"mkdir 'a b' && echo '(' | tee 'a b'/{{added,older}}.{extension}", tmp_path)
+    shell(f"(ls scripts/*.* && echo 'a b/older.{extension}') >scripts/lint-exempt.txt", tmp_path)
+    result = attempt(tmp_path / "scripts/lint.sh", language)
+    assert result.returncode != 0
+    assert "a b/added" in result.stdout
+    assert "a b/older" not in result.stdout
