@@ -1,0 +1,73 @@
+"""Private state whose change the client would not notice. docs/reference/client-contract.md lists every use."""
+
+import importlib
+import io
+from contextlib import AsyncExitStack
+from typing import Any
+
+import flask
+import pydantic
+import pytest
+from django.test import RequestFactory
+from fastapi import FastAPI, Request
+from fastapi.testclient import TestClient
+
+from claimlock.testing import Service
+
+from . import django_setup  # noqa: F401
+
+
+def test_grpc_fork_state() -> None:
+    cygrpc = importlib.import_module("grpc._cython.cygrpc")
+    assert callable(cygrpc.is_fork_support_enabled)
+    assert callable(cygrpc.block_if_fork_in_progress)
+    assert cygrpc._fork_state.fork_in_progress is False
+    assert cygrpc.g_gevent_activated is False
+
+
+def test_grpc_channel_and_call(claimlock_service: Service) -> None:
+    # Imported after claimlock, which enables its fork support.
+    grpc = importlib.import_module("grpc")
+    with grpc.insecure_channel(claimlock_service.endpoint.removeprefix("http://")) as channel:
+        call = channel.stream_stream("/grpc.health.v1.Health/Check")(iter([b""]), timeout=10)
+        assert len(list(call)) == 1
+        assert channel._channel.check_connectivity_state(False) == grpc.ChannelConnectivity.READY.value[0]
+        assert call._state.condition.acquire(timeout=10)
+        call._state.condition.release()
+
+
+def test_django_body() -> None:
+    request: Any = RequestFactory().post("/", b"sent", content_type="text/plain")
+    assert (request._read_started, hasattr(request, "_body")) == (False, False)
+    assert request._stream.read() == b"sent"
+    request._stream = io.BytesIO(b"back")
+    assert (request.body, request._body, request._read_started) == (b"back", b"back", True)
+
+
+@pytest.mark.parametrize("attribute", ["form", "stream"])
+def test_flask_caches_on_the_request(attribute: str) -> None:
+    request = flask.Request.from_values(method="POST", data={"amount": "1"})
+    assert attribute not in vars(request)
+    assert getattr(request, attribute) is vars(request)[attribute]
+
+
+def test_fastapi_exit_stack() -> None:
+    app = FastAPI()
+
+    @app.post("/")
+    async def count_callbacks(request: Request) -> list[int]:
+        stack = request.scope["fastapi_inner_astack"]
+        before = len(stack._exit_callbacks)
+        await stack.enter_async_context(AsyncExitStack())
+        return [before, len(stack._exit_callbacks)]
+
+    assert TestClient(app).post("/").json() == [0, 1]
+
+
+def test_pydantic_state() -> None:
+    class Order(pydantic.BaseModel):
+        amount: int = 1
+        _note: str = "hidden"
+
+    assert Order().__getstate__()["__dict__"] == {"amount": 1}
+    assert Order().__pydantic_private__ == {"_note": "hidden"}
