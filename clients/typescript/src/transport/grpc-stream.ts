@@ -1,3 +1,10 @@
+/**
+ * gRPC directly on `node:http2`. Connect still parses statuses, but the transport of `@connectrpc/connect-node` is not used:
+ *
+ * - It does not expose the connection of a call. After a timeout, failover must replace exactly that connection.
+ * - It uses a write and a dozen promises per message, which dominates the cost of a small pipelined call.
+ * - Its session manager has no connect timeout, and can wait forever if a connection ends while it is being verified.
+ */
 import * as http2 from "node:http2";
 import type { DescMethod } from "@bufbuild/protobuf";
 import { findTrailerError, validateResponse } from "@connectrpc/connect/protocol-grpc";
@@ -25,10 +32,7 @@ export interface GrpcStreamListener {
   onEnd(failure: ClaimlockError | undefined): void;
 }
 
-/**
- * One RPC, as a bidirectional stream of raw messages with batched writes. Connect's transport uses a write and a dozen
- * promises per message, which dominates the cost of a small call, and does not expose the connection of a call.
- */
+/** One RPC, as a bidirectional stream of raw messages with batched writes. */
 export class GrpcStream {
   /** Set once the request has been sent. */
   session: Session | undefined;
