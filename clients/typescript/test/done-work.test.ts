@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { after, before, describe, it } from "node:test";
-import { Claimlock, ClaimlockError, LeaseLost, StoredResponse } from "../src/index.js";
+import { Claimlock, ClaimlockError, LeaseLost, NotStored, StoredResponse } from "../src/index.js";
 import { fixedTokens, TestProxy, type TestServer } from "../src/testing.js";
 import { errorOf, fired, freePort, pause, service, unique, until } from "./support.js";
 
@@ -65,6 +65,20 @@ describe("interrupted claims and locks", () => {
     const closing = client.close();
     proxy.pass();
     await closing;
+    assert(await isReplayed(key));
+  });
+
+  it("close stores a result after NotStored", async () => {
+    await using proxy = await TestProxy.start(running.endpoint);
+    const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
+    const key = unique("key");
+    const working = client.idempotent({ key, timeout: 3000 }, () => {
+      proxy.cut();
+      return new StoredResponse(0, "paid");
+    });
+    assert((await errorOf(working)) instanceof NotStored);
+    proxy.pass();
+    await client.close();
     assert(await isReplayed(key));
   });
 

@@ -412,11 +412,25 @@ export class HeldClaim implements Claim {
     }
   };
 
-  #completeLater({ response, retention, responseRetention }: CompleteRequest): void {
+  /**
+   * Retries a failed completion in the background, and once more on `close()`. It stops renewing, because a held lease
+   * would keep a script from exiting. An expired claim can be completed until it is taken over.
+   */
+  leaveAndCompleteLater(result = this.#result): void {
+    const { background, closing } = this.#context;
+    this.leave();
+    if (result === undefined) {
+      return;
+    }
+    this.#result = result;
+    if (!closing.aborted) {
+      background.defer(this.#retryCompletion);
+    }
+    const { response, retention, responseRetention } = result;
     void completeLater(this, response && storedResponseFromWire(response), {
       retention: retention && fromWire(retention),
       responseRetention: responseRetention && fromWire(responseRetention),
-    });
+    }).finally(() => background.cancelDeferred(this.#retryCompletion));
   }
 
   async abandon(effect: Effect, reason = "", options: AbandonOptions = {}): Promise<void> {
@@ -466,7 +480,7 @@ export class HeldClaim implements Claim {
       // The work finished, so abandoning the claim could make it run twice.
       this.#context.background.cancelDeferred(this.#retryCompletion);
       const result = this.#result;
-      this.#context.background.run(() => this.#retryCompletion().catch(() => this.#completeLater(result)));
+      this.#context.background.run(() => this.#retryCompletion().catch(() => this.leaveAndCompleteLater(result)));
     } else {
       // If this fails, the lease expires.
       await this.abandon("unknown", "holder stopped before completing the work").catch(() => {});

@@ -16,7 +16,6 @@ import { OpaqueValue, parse, stringify } from "../util/extended-json.js";
 import { onAbort } from "../util/signals.js";
 import { warnOnce } from "../util/warnings.js";
 import { begin, type HeldClaim } from "./claim.js";
-import { completeLater } from "./completion-retry.js";
 import { effectOfFailure } from "./effect.js";
 
 const CONTENT_TYPE = "content-type";
@@ -124,16 +123,16 @@ async function storeResult<T, S>(
       throw lostAfterWork(error, result);
     }
     const isPermanent = !(error instanceof ClaimlockError) || error.kind === "INVALID";
-    throw await notStored(claim, request, result, error, { isPermanent, response });
+    throw await notStored(claim, request, result, error, { isPermanent });
   }
 }
 
 async function notStored(
   claim: HeldClaim,
-  { timeout, responseRetention }: IdempotentRequest,
+  { timeout }: IdempotentRequest,
   result: unknown,
   cause: unknown,
-  { isPermanent, response }: { isPermanent: boolean; response?: StoredResponse | undefined },
+  { isPermanent }: { isPermanent: boolean },
 ): Promise<NotStored | LeaseLost> {
   const why = cause instanceof Error ? cause.message : String(cause);
   let completed = false;
@@ -150,9 +149,7 @@ async function notStored(
     }
   }
   if (!completed) {
-    // A held lease would keep a script from exiting. An expired claim can be completed until it is taken over.
-    claim.leave();
-    void completeLater(claim, isPermanent ? undefined : response, { responseRetention });
+    claim.leaveAndCompleteLater();
   }
   const what = completed ? "was marked completed without its result" : "finished, but its result was not stored";
   return new NotStored(`the work ${what}: ${why}`, {
