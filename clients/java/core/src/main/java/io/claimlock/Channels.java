@@ -33,15 +33,20 @@ final class Channels {
   /** A call with a short deadline must not interrupt a handshake that is merely slow. */
   private static final long MIN_CONNECT_TIME = 2 * SECOND;
 
+  /** Leaves 100 of a connection's 1,000 streams for the calls that the waiters are waiting for. */
+  private static final int MAX_WAITERS = 900;
+
   private final List<URI> endpoints;
   private final TlsFiles tls;
   private final Consumer<ManagedChannelBuilder<?>> customizer;
   private final List<ManagedChannel> retired = new ArrayList<>();
 
-  /** Null unless this is the channel for renewals. */
+  /** Null unless this is a channel for renewals or for excess waiters. */
   private final Channels primary;
 
   private Channels renewals;
+  private Channels overflow;
+  private int waiters;
   private int next;
   private ChannelCredentials credentials = InsecureChannelCredentials.create();
   private ManagedChannel current;
@@ -73,6 +78,22 @@ final class Channels {
       renewals = new Channels(this);
     }
     return renewals == null ? this : renewals;
+  }
+
+  /** Returns the first channel with capacity for a waiter. Call {@link #removeWaiter} on it. */
+  synchronized Channels addWaiter() {
+    if (waiters < MAX_WAITERS || current.isShutdown()) {
+      waiters++;
+      return this;
+    }
+    if (overflow == null) {
+      overflow = new Channels(this);
+    }
+    return overflow.addWaiter();
+  }
+
+  synchronized void removeWaiter() {
+    waiters--;
   }
 
   /** Whether a new connection has just failed, for example at the server's connection limit. */
@@ -121,6 +142,9 @@ final class Channels {
     retired.forEach(ManagedChannel::shutdownNow);
     if (renewals != null) {
       renewals.close();
+    }
+    if (overflow != null) {
+      overflow.close();
     }
   }
 

@@ -187,6 +187,10 @@ final class Rpc {
         Q request = withWait.apply(Durations.toProto(Duration.ofNanos(waitLeft)));
         long deadline = waitLeft > 0 ? limit : attemptDeadline(request, started, limit);
         Channels source = isRenewal ? forUnaryRenewal() : channels;
+        boolean isRenewalChannel = source != channels;
+        if (waitLeft > 0) {
+          source = channels.addWaiter();
+        }
         ManagedChannel channel = null;
         String bearer = null;
         CallException latest = null;
@@ -204,6 +208,9 @@ final class Rpc {
           latest = CallException.from(e.getStatus(), e.getTrailers(), now() >= deadline);
           wasReached |= latest.kind() == Kind.UNAVAILABLE && isResponse(e);
         } finally {
+          if (waitLeft > 0) {
+            source.removeWaiter();
+          }
           if (isLimited) {
             if (latest != null && latest.kind() == Kind.DEADLINE_EXCEEDED) {
               limiter.onTimeout(now(), sentAt);
@@ -215,7 +222,7 @@ final class Rpc {
             wasSent && !latest.isRejection() && !(isNewWork && latest.wasNotExecuted());
         boolean isOverloaded = limiter != null && limiter.isActive(now());
         // During an overload the connection is merely busy, and replacing it would add load.
-        if (!(isOverloaded && source == channels && latest.kind() == Kind.DEADLINE_EXCEEDED)) {
+        if (!(isOverloaded && !isRenewalChannel && latest.kind() == Kind.DEADLINE_EXCEEDED)) {
           report(source, channel, latest);
         }
         // An earlier failure says more than a timeout.

@@ -14,7 +14,9 @@ import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
 import io.grpc.ClientInterceptor;
+import io.grpc.ClientStreamTracer;
 import io.grpc.Context;
+import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import io.grpc.stub.StreamObserver;
@@ -34,10 +36,15 @@ import java.net.URI;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
@@ -97,6 +104,78 @@ class ClaimlockTest {
       recorded.withLock(LockOptions.resource("short"), lock -> null);
     }
     assertThat(methods).containsExactly("Claim", "Complete", "AcquireLock", "ReleaseLock");
+  }
+
+  @Test
+  void waitersDoNotBlockTheCallsTheyWaitFor() throws Exception {
+    int streamLimit = 1000; // The server's, per connection.
+    var sent = new Semaphore(0);
+    var channels = new AtomicInteger();
+    var settings =
+        server
+            .settings()
+            // Too short for a retry, which would use a new connection.
+            .callTimeout(Duration.ofMillis(4900))
+            .customizeChannel(
+                builder -> {
+                  channels.incrementAndGet();
+                  builder.intercept(onSent("Claim", sent::release));
+                });
+    var threads = Executors.newCachedThreadPool();
+    try (var busy = new Claimlock(settings)) {
+      var lease = Duration.ofMinutes(5);
+      var key = ClaimOptions.key("crowded").lease(lease).maxWait(Duration.ofSeconds(50));
+      var lock = busy.lock(LockOptions.resource("crowded").lease(lease));
+      List<Future<String>> waiters = new ArrayList<>();
+      busy.idempotent(
+          key,
+          Codec.TEXT,
+          claim -> {
+            sent.drainPermits();
+            for (int i = 0; i < streamLimit; i++) {
+              waiters.add(threads.submit(() -> replayOf(busy, key)));
+              sent.acquire();
+            }
+            lock.release();
+            return "done";
+          });
+      for (var waiter : waiters) {
+        assertThat(waiter.get()).isEqualTo("done");
+      }
+      // Waiters that have finished no longer count against a connection.
+      int opened = channels.get();
+      for (int i = 0; i < streamLimit; i++) {
+        replayOf(busy, key);
+      }
+      assertThat(channels).hasValue(opened);
+    } finally {
+      threads.shutdownNow();
+    }
+  }
+
+  /** Runs the listener whenever a call of this method gets an HTTP/2 stream. */
+  private static ClientInterceptor onSent(String name, Runnable listener) {
+    var tracers =
+        new ClientStreamTracer.Factory() {
+          @Override
+          public ClientStreamTracer newClientStreamTracer(
+              ClientStreamTracer.StreamInfo info, Metadata headers) {
+            return new ClientStreamTracer() {
+              @Override
+              public void outboundHeaders() {
+                listener.run();
+              }
+            };
+          }
+        };
+    return new ClientInterceptor() {
+      @Override
+      public <Q, R> ClientCall<Q, R> interceptCall(
+          MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+        boolean matches = name.equals(method.getBareMethodName());
+        return next.newCall(method, matches ? options.withStreamTracerFactory(tracers) : options);
+      }
+    };
   }
 
   @Test
