@@ -82,6 +82,21 @@ describe("interrupted claims and locks", () => {
     assert(await isReplayed(key));
   });
 
+  it("close returns although retries overlap in an outage", async () => {
+    await using proxy = await TestProxy.start(running.endpoint);
+    const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 3000 });
+    const claims = await Promise.all(Array.from({ length: 20 }, () => claimed(client, { key: unique("key") })));
+    proxy.hold();
+    for (const each of claims) {
+      await using claim = each;
+      await errorOf(claim.complete(new StoredResponse(0, "paid"), { timeout: 300 }));
+    }
+    const start = performance.now();
+    await client.close({ timeout: 20_000 });
+    // A running retry and the last try take one call timeout each.
+    assert(performance.now() - start < 15_000);
+  });
+
   it("close awaits a running Complete", async () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });

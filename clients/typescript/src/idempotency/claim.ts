@@ -246,6 +246,10 @@ export class HeldClaim implements Claim {
     return this.#lease.renewer.signal;
   }
 
+  get isClientClosing(): boolean {
+    return this.#context.closing.aborted;
+  }
+
   /** Runs work that closing the client must not leave without its lease. */
   run<T>(work: (handle: this) => Promise<T> | T): Promise<T> {
     const working = (async () => work(this))();
@@ -417,20 +421,24 @@ export class HeldClaim implements Claim {
    * would keep a script from exiting. An expired claim can be completed until it is taken over.
    */
   leaveAndCompleteLater(result = this.#result): void {
-    const { background, closing } = this.#context;
+    const { background } = this.#context;
     this.leave();
     if (result === undefined) {
       return;
     }
     this.#result = result;
-    if (!closing.aborted) {
+    if (!this.isClientClosing) {
       background.defer(this.#retryCompletion);
     }
     const { response, retention, responseRetention } = result;
     void completeLater(this, response && storedResponseFromWire(response), {
       retention: retention && fromWire(retention),
       responseRetention: responseRetention && fromWire(responseRetention),
-    }).finally(() => background.cancelDeferred(this.#retryCompletion));
+    }).finally(() => {
+      if (!this.isClientClosing) {
+        background.cancelDeferred(this.#retryCompletion);
+      }
+    });
   }
 
   async abandon(effect: Effect, reason = "", options: AbandonOptions = {}): Promise<void> {

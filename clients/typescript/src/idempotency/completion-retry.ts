@@ -9,7 +9,7 @@ let pendingBytes = 0;
 
 /** Retries a failed completion with backoff. The claim is renewed in the meantime, unless the caller has left it. */
 export async function completeLater(
-  claim: Claim,
+  claim: Claim & { readonly isClientClosing?: boolean },
   response: StoredResponse | undefined,
   options: CompleteOptions,
 ): Promise<void> {
@@ -22,6 +22,10 @@ export async function completeLater(
     const until = performance.now() + RETRY_TIMEOUT;
     for (let retries = 0; performance.now() < until; retries++) {
       await sleep(backoff(retries));
+      if (claim.isClientClosing) {
+        // `close()` makes the last try. It waits for every call, so overlapping retries would keep it from returning.
+        return;
+      }
       try {
         await claim.complete(stored, stored === undefined ? { retention } : options);
         return;
