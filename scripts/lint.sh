@@ -6,8 +6,8 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 files() { # regular expression for the path
-    find . \( -name target -o -name dist -o -name node_modules -o -name .venv -o -name .git -o -name '.*_cache' \) -prune -o -type f -print |
-        cut -c3- | grep -E "$1" | grep -vxFf scripts/lint-exempt.txt | sort
+    find . \( -name target -o -name node_modules -o -name .venv -o -name .git -o -path ./dist -o -path './clients/*/dist' \) -prune \
+        -o -type f -print | cut -c3- | grep -E "$1" | grep -vxFf scripts/lint-exempt.txt | sort
 }
 
 # Runs a command with the lines of standard input as its last arguments.
@@ -33,13 +33,13 @@ case ${1:-scripts} in
         ;;
     python)
         PATH=$PWD/clients/python/.venv/bin:$PATH
-        editable '\.py$' | run ruff check
-        editable '\.py$' | run ruff format --check
+        editable '\.pyi?$' | run ruff check
+        editable '\.pyi?$' | run ruff format --check
         (cd clients/python && mypy)
         # One directory at a time, because programs import their siblings and share names. A demo is an example's test.
-        sources=$(files '\.py$' | grep -vE '^(tests|clients/python)/|/demo\.py$')
+        sources=$(files '\.py$' | grep -vE '^(tests|clients/python)/|/demo\.py$' | sed 's|^|./|')
         directories <<<"$sources" | while read -r directory; do
-            grep -E "^(${directory#.}/)?[^/]+$" <<<"$sources" | run mypy --strict --cache-dir target/mypy
+            grep -E "^$directory/[^/]+$" <<<"$sources" | run mypy --strict --cache-dir target/mypy
         done
         ;;
     javascript)
