@@ -47,7 +47,10 @@ import org.springframework.boot.logging.LogLevel;
 import org.springframework.boot.logging.LoggingSystem;
 import org.springframework.util.StringUtils;
 
-/** The checkout service of tests/system/effects. It restarts often, so it has no application context. */
+/**
+ * The checkout service of tests/system/effects. It restarts often, so it has no application
+ * context.
+ */
 public final class Checkout extends HttpServlet {
   private static final Duration LEASE = Duration.ofSeconds(2);
   private static final StepCodec<JsonElement> JSON =

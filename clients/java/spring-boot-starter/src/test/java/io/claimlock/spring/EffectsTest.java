@@ -96,7 +96,9 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 
-/** Steps and fences with each driver and each source of claims. tests/system/effects has the rules. */
+/**
+ * Steps and fences with each driver and each source of claims. tests/system/effects has the rules.
+ */
 @Timeout(60)
 class EffectsTest {
   private static final HttpClient http = HttpClient.newHttpClient();
