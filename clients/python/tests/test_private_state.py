@@ -52,6 +52,7 @@ def test_flask_caches_on_the_request(attribute: str) -> None:
 
 
 def test_fastapi_exit_stack() -> None:
+    pytest.importorskip("fastapi", "0.118")  # Older versions exit dependencies before they respond.
     app = FastAPI()
 
     @app.post("/")
