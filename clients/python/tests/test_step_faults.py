@@ -87,8 +87,8 @@ def shop(anyio_backend, claimlock_client, db, name, kind, monkeypatch):
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     is_async, run = kind.startswith("async"), Mock(return_value="paid")
 
-    async def charge(source, in_thread=False, client=claimlock_client, **options):
-        claim = (await resolve((client.as_async() if is_async else client).begin(Request(name)))).claim
+    async def charge(source, in_thread=False, client=claimlock_client, wait=0, **options):
+        claim = (await resolve((client.as_async() if is_async else client).begin(Request(name, wait=wait)))).claim
         async with entered(claim):
             call = partial(claim.call_once, source, "charge", run=run, recover=lambda _: NOT_FOUND, **options)
             return await resolve(asyncio.to_thread(call) if in_thread and not is_async else call())
@@ -237,7 +237,8 @@ async def test_cancellation(shop, postgres, after, kind, function, library):
         assert scope.cancelled_caught or task.cancelled()
         await shop.settled()
         assert (shop.rows("claimlock_effects"), shop.run.call_count) == (1, 0)
-        assert await shop.charge(source) == "paid"
+        # AnyIO also cancels the wait for Abandon, which continues in the background. The lease is 30 s.
+        assert await shop.charge(source, wait=20 if library == "anyio" else 0) == "paid"
 
 
 @pytest.mark.parametrize("kind", [*BLOCKING_POOLS, "psycopg", "django"])
