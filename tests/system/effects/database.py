@@ -152,6 +152,8 @@ class _Relay(socketserver.BaseRequestHandler):
         with suppress(OSError):
             while data := self.request.recv(65536):
                 database.sendall(data)
+        # Also after a reset, or a killed worker's transaction would keep its locks.
+        with suppress(OSError):
             database.shutdown(socket.SHUT_WR)
 
     def _forward_replies(self, replies):
