@@ -20,7 +20,15 @@ run() {
 trap 'run pg_ctl stop --mode immediate || true; rm -rf "$directory"' EXIT
 fail() { cat output >&2 && exit 1; }
 
-run initdb --username postgres --auth trust --encoding UTF8 --locale C --no-sync || fail
+# initdb takes most of a start, so later servers copy its output.
+initdb=(initdb --username postgres --auth trust --encoding UTF8 --locale C --no-sync)
+cache=$root/target/tmp/initdb-$(cksum <<<"$EUID $(initdb --version) ${initdb[*]}" | tr ' ' -).tar
+if [[ -f $cache ]]; then
+    tar -xf "$cache"
+else
+    run "${initdb[@]}" || fail
+    mkdir -p "${cache%/*}" && tar -cf "$cache.$$" data && mv "$cache.$$" "$cache"
+fi
 port=$("$root/scripts/reserve-port.sh" $$)
 options="-h 127.0.0.1 -p $port -k '' -N 300 -F $*"
 start() { run pg_ctl start --wait --options "$options" || fail; }
