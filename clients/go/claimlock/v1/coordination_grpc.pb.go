@@ -66,7 +66,8 @@ type CoordinationServiceClient interface {
 	Abandon(ctx context.Context, in *AbandonRequest, opts ...grpc.CallOption) (*AbandonResponse, error)
 	// Acquires a lock, optionally waiting in a FIFO queue.
 	AcquireLock(ctx context.Context, in *AcquireLockRequest, opts ...grpc.CallOption) (*AcquireLockResponse, error)
-	// Extends the lease on a held lock.
+	// Extends the lease on a held lock, once. To keep renewing over a stream, and be notified as soon
+	// as the lock is lost, use KeepAlive.
 	RenewLock(ctx context.Context, in *RenewLockRequest, opts ...grpc.CallOption) (*RenewLockResponse, error)
 	// Releases a lock held with this token. Other holders are never affected.
 	ReleaseLock(ctx context.Context, in *ReleaseLockRequest, opts ...grpc.CallOption) (*ReleaseLockResponse, error)
@@ -218,7 +219,8 @@ type CoordinationServiceServer interface {
 	Abandon(context.Context, *AbandonRequest) (*AbandonResponse, error)
 	// Acquires a lock, optionally waiting in a FIFO queue.
 	AcquireLock(context.Context, *AcquireLockRequest) (*AcquireLockResponse, error)
-	// Extends the lease on a held lock.
+	// Extends the lease on a held lock, once. To keep renewing over a stream, and be notified as soon
+	// as the lock is lost, use KeepAlive.
 	RenewLock(context.Context, *RenewLockRequest) (*RenewLockResponse, error)
 	// Releases a lock held with this token. Other holders are never affected.
 	ReleaseLock(context.Context, *ReleaseLockRequest) (*ReleaseLockResponse, error)

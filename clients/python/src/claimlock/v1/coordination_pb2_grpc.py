@@ -167,7 +167,8 @@ class CoordinationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RenewLock(self, request, context):
-        """Extends the lease on a held lock.
+        """Extends the lease on a held lock, once. To keep renewing over a stream, and be notified as soon
+        as the lock is lost, use KeepAlive.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

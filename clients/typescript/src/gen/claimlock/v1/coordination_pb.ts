@@ -1934,7 +1934,8 @@ export const CoordinationService: GenService<{
     output: typeof AcquireLockResponseSchema;
   },
   /**
-   * Extends the lease on a held lock.
+   * Extends the lease on a held lock, once. To keep renewing over a stream, and be notified as soon
+   * as the lock is lost, use KeepAlive.
    *
    * @generated from rpc claimlock.v1.CoordinationService.RenewLock
    */
