@@ -69,6 +69,10 @@ impl Connection {
     }
 }
 
+/// Replaces bb8-redis's `RedisConnectionManager`, which is fixed to one address and password, and so
+/// cannot follow a Sentinel failover or a rotated credential. That manager also detects a dead
+/// connection only by sending PING, which would add a round trip to every checkout, and its
+/// connection type cannot carry our `Batcher` and `Liveness`.
 pub(super) struct Manager {
     dialer: Arc<Dialer>,
     acks: Option<Acks>,
