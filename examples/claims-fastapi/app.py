@@ -1,6 +1,6 @@
 """Takes insurance claims: POST /claims with an Idempotency-Key files one once, however often it is sent.
 
-$ python claims-fastapi/app.py
+$ python3 claims-fastapi/app.py
 """
 
 from __future__ import annotations

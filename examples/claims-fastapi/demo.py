@@ -1,6 +1,6 @@
 """Sends what a service for insurance claims gets sent, and checks what becomes of it.
 
-$ python claims-fastapi/demo.py
+$ python3 claims-fastapi/demo.py
 """
 
 from __future__ import annotations

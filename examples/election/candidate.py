@@ -1,4 +1,4 @@
-"""Counts in PostgreSQL while it is the leader. Run several: python election/candidate.py DATABASE_URL"""
+"""Counts in PostgreSQL while it is the leader. Run several: python3 election/candidate.py DATABASE_URL"""
 
 import signal
 import sys

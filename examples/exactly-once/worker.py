@@ -1,4 +1,4 @@
-"""Charges and records each queued order: python worker.py DATABASE_URL plain|steps|resumable retry|no-retry"""
+"""Charges and records each queued order: python3 worker.py DATABASE_URL plain|steps|resumable retry|no-retry"""
 
 import logging
 import sys

@@ -1,6 +1,6 @@
 """Puts an unmodified PHP application behind two gateways, and kills one of them during a storm of duplicates.
 
-$ python gateway-php/demo.py
+$ python3 gateway-php/demo.py
 """
 
 from __future__ import annotations

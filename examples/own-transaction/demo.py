@@ -1,6 +1,6 @@
 """Pays for orders in a database that it shares with Claimlock's ledger, and checks what was paid for.
 
-$ python own-transaction/demo.py
+$ python3 own-transaction/demo.py
 """
 
 from __future__ import annotations

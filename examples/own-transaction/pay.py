@@ -1,6 +1,6 @@
 """Pays for an order once: the payment and its claim are committed together.
 
-$ DATABASE_URL=postgres://shop:…@localhost/shop python own-transaction/pay.py order-1001 4200
+$ DATABASE_URL=postgres://shop:…@localhost/shop python3 own-transaction/pay.py order-1001 4200
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Ships orders off a Redis stream, which delivers at least once, and ships each once.
 
-$ python queue-consumer/consumer.py NAME
+$ python3 queue-consumer/consumer.py NAME
 """
 
 from __future__ import annotations

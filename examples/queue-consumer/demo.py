@@ -1,6 +1,6 @@
 """Three consumers ship orders, and two of them die at it. Each order is shipped once.
 
-$ python queue-consumer/demo.py
+$ python3 queue-consumer/demo.py
 
 It starts a redis-server of its own for the queue.
 """

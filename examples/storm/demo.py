@@ -1,6 +1,6 @@
 """Storms the two services that use Claimlock, and one that does not: the first two come through.
 
-$ python storm/demo.py
+$ python3 storm/demo.py
 """
 
 from __future__ import annotations
