@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the examples against CLAIMLOCK_BIN or the service in target/debug, each with what it must come to.
+# Runs the examples against CLAIMLOCK_BIN or the service in target/debug, and checks their results.
 #
 #   scripts/check-examples.sh [NAME]...     all of them unless named
 set -euo pipefail
@@ -17,4 +17,11 @@ if [[ ! -e $installed || examples/requirements.txt -nt $installed ]]; then
     touch "$installed"
 fi
 
-CLAIMLOCK_BIN=${CLAIMLOCK_BIN:-$PWD/target/debug/claimlock} PYTHON=$python examples/run-all.sh "$@"
+export CLAIMLOCK_BIN=${CLAIMLOCK_BIN:-$PWD/target/debug/claimlock}
+PYTHON=$python examples/run-all.sh "$@"
+
+# The tutorial of generated-stubs, with the install lines that CI leaves out. One of them needs Go.
+if [[ $# -eq 0 ]]; then
+    scripts/install-needs.sh go
+    INSTALL=1 "$python" -m pytest --quiet tests/system/docs -k 'tutorial or install'
+fi
