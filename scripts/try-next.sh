@@ -4,15 +4,15 @@ set -euo pipefail
 
 cat <<'HINT'
 
-Claimlock serves until Ctrl-C. Its first line says where: unless set otherwise, gRPC on
-127.0.0.1:7420, health on 127.0.0.1:7421. Try next, in another terminal:
+This is a quick build; `cargo build --release` makes the optimised one.
 
-  curl http://127.0.0.1:7421/readyz
+Claimlock runs until you press Ctrl-C. By default, it serves the API on 127.0.0.1:7420, and
+health checks and metrics on 127.0.0.1:7421. In another terminal, try:
 
-A first claim (make the same call twice, and the second is told that it is in flight):
+  export PATH="$PWD/target/release:$PATH"
+  claimlock health
+  claimlock claim try-1    # prints "claimed", and "inFlight" if you repeat it within 30 s
 
-  target/release/claimlock claim try-1 --operation 'POST /v1/charges'
-
-More is in docs/getting-started/first-five-minutes.md.
+README.md continues with a replay and a lock.
 
 HINT

@@ -7,3 +7,4 @@ mod first_five_minutes;
 mod links;
 mod observability;
 mod personal_data;
+mod readme;

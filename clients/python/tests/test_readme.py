@@ -1,4 +1,4 @@
-"""Runs the code in the project's README, the client's README and docs/tasks.md."""
+"""Runs the code in the client's README and docs/tasks.md."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from claimlock import Claimlock, functions
 from claimlock.testing import Service
 
 _README = (Path(__file__).parents[1] / "README.md").read_text()
-_PROJECT_README = (Path(__file__).parents[3] / "README.md").read_text()
 _BLOCKS = {
     section.partition("\n")[0]: "".join(re.findall(r"```python\n(.*?)```", section, re.DOTALL))
-    for section in re.split(r"\n###? ", _PROJECT_README + _README)
+    for section in re.split(r"\n###? ", _README)
 }
 
 
@@ -98,9 +97,3 @@ def test_documented_conftest(pytester: pytest.Pytester) -> None:
 @pytest.mark.parametrize("section", ["A first claim", "A first lock"])
 def test_first_examples_are_short(section: str) -> None:
     assert 5 <= len([line for line in _BLOCKS[section].splitlines() if line]) <= 10
-
-
-def test_project_readme(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The repository's tests/system/effects/test_manual.py runs its checkout."""
-    run("Hold a lock", claimlock_service, name)
-    assert int(capsys.readouterr().out.split()[-1]) > 0

@@ -3,11 +3,12 @@
 //! A `sh` block is typed into the terminal that the preceding text names last ("terminal 1", "terminal 2" or "both terminals"),
 //! or else into that of the previous block. A `text` block is that terminal's next output, exactly, except for fencing tokens,
 //! which only have to be in the same order as on the page. A block must finish before the next is typed, unless more of its
-//! output follows further down.
+//! output follows further down. `…` stands for any text within a line.
 
 use crate::support::pages::{Block, blocks, page};
 use crate::support::terminal::Terminal;
 use crate::support::{Backend, Fixture, eventually, program};
+use regex::Regex;
 use tempfile::TempDir;
 
 const FENCING_TOKEN_DIGITS: usize = 16;
@@ -57,7 +58,8 @@ fn is_equivalent(expected: &str, actual: &str) -> bool {
         let rank = |token| tokens.iter().filter(|other| *other < token).count();
         (masked, Vec::from_iter(tokens.iter().map(rank)))
     });
-    expected == actual
+    let pattern = format!("^{}$", regex::escape(&expected.0).replace('…', ".+"));
+    Regex::new(&pattern).unwrap().is_match(&actual.0) && expected.1 == actual.1
 }
 
 /// Waits until the output is accepted, and fails if the typed commands finish first.
@@ -73,7 +75,7 @@ async fn expect(terminal: &Terminal, block: &Block, accept: impl Fn(&str, bool) 
 }
 
 /// Follows a page, and returns the number of steps.
-async fn follow(page: &str) -> usize {
+pub(super) async fn follow(page: &str) -> usize {
     let (f, home) = (
         Fixture::start(Backend::Redis).await,
         TempDir::new().unwrap(),

@@ -49,9 +49,12 @@ def test_checkout(shop, key, monkeypatch):
         exec(unit_test + "test_checkout()", {})
 
 
-def test_readme(shop, key):
+def test_readme(shop, key, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", shop.database_url)
+    schema = code_blocks("../README.md", "sh")[-1].splitlines()[-1].replace("claimlock", find_binary())
+    subprocess.run(["bash", "-o", "pipefail", "-c", schema], check=True)
     bank = Mock(**{"charge.side_effect": TimeoutError, "find.return_value": {"id": key, "paid": True}})
-    names = {"bank": bank, "insert_order": insert_order, "DATABASE_URL": shop.database_url}
+    names = {"bank": bank, "insert_order": insert_order}
     example = code_blocks("../README.md", "python")[0]
     with pytest.raises(InFlight):
         exec(example, names)
