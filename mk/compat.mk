@@ -1,9 +1,9 @@
 # Builds of the releases, and the parts of `make test-full` that compare this version with them.
 
-# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=01565665
-RELEASES := 00f1899 8162bfa fe242b28 01565665
+# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=7cf57a88
+RELEASES := 00f1899 8162bfa fe242b28 01565665 7cf57a88
 released := $(RELEASES:%=target/released/%/claimlock)
-latest-source := target/released/01565665/source
+latest-source := target/released/7cf57a88/source
 # The first release has no client fixtures.
 released-clients := $(patsubst %,target/released/%/clients-built,$(filter-out 00f1899,$(RELEASES)))
 # The releases that have the checkout services of tests/system/effects.
@@ -28,8 +28,8 @@ test-semver: $(latest-source) ## Check that the Rust crates keep the public API 
 compat-fixtures: test-needs clients $(released) $(released-clients) $(released-checkouts) ## Record the fixtures in tests/compat with the released binaries and clients.
 	@$(needs) redis-7 go java
 	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) ignored-record
-	$(if $(filter 01565665,$(RELEASES)),cd target/released/01565665 && RECORD=1 CHECKOUT_ROOT=$$PWD/source CLAIMLOCK_BIN=$$PWD/claimlock \
-		RUST_CHECKOUT=$$PWD/claimlock-rust-checkout $(CURDIR)/$(pytest) $(CURDIR)/tests/system/effects/test_released_rows.py -k test_record)
+	for release in $(step-releases); do cd $(CURDIR)/target/released/$$release && RECORD=$$release CHECKOUT_ROOT=$$PWD/source CLAIMLOCK_BIN=$$PWD/claimlock \
+		RUST_CHECKOUT=$$PWD/claimlock-rust-checkout $(CURDIR)/$(pytest) $(CURDIR)/tests/system/effects/test_released_rows.py -k test_record || exit; done
 
 .PRECIOUS: target/released/%/source
 target/released/%/source:

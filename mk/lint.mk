@@ -32,6 +32,7 @@ proto-lint: typescript-client ## Lint the wire contract and compare it with the 
 	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
 	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
 	$(buf) breaking proto --against tests/compat/v4/contract.binpb.gz
+	$(buf) breaking proto --against tests/compat/v5/contract.binpb.gz
 
 client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript, JavaScript and Python code, and check the clients' stubs.
 

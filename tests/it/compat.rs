@@ -57,13 +57,17 @@ const V4: Release = Release {
     format: 4,
     commit: "01565665",
 };
+const V5: Release = Release {
+    format: 5,
+    commit: "7cf57a88",
+};
 
 impl Release {
     /// The releases that `make` has built.
     fn selected() -> Vec<Self> {
         let commits = std::env::var_os("RELEASES").expect("RELEASES is set by make");
         let find = |commit| {
-            [V1, V2, V3, V4]
+            [V1, V2, V3, V4, V5]
                 .into_iter()
                 .find(|release| release.commit == commit)
         };
@@ -108,8 +112,8 @@ impl Variant {
     /// The groups of states in the fixtures. From version 3, they have only what earlier versions lack.
     fn recorded_groups(self) -> &'static [&'static str] {
         match (self.release, self.backend) {
-            (V4, Backend::Quorum) => &["v4 quorum locks"],
-            (V4, _) => &["v4 claims"],
+            (V4 | V5, Backend::Quorum) => &["v4 quorum locks"],
+            (V4 | V5, _) => &["v4 claims"],
             (V3, Backend::Quorum) => &["v3 quorum locks"],
             (V3, _) => &["v3 claims"],
             (_, Backend::Quorum) => &["locks"],
@@ -120,7 +124,8 @@ impl Variant {
     /// Every group of states that the release supports.
     fn groups(self) -> Vec<&'static str> {
         let release = match self.release {
-            V4 => V3,
+            // Version 5 added no state of a claim or lock.
+            V4 | V5 => V3,
             V3 => V2,
             _ => return self.recorded_groups().to_vec(),
         };

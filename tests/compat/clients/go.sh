@@ -12,7 +12,7 @@ copy=$tree/clients/go
 rm -rf "$tree"
 mkdir -p "$copy"
 # The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{src,tests} "$tree"
+ln -s "$source"/{scripts,src,tests} "$tree"
 cp -R "$root/clients/go/." "$copy"
 find "$copy" -name '*_test.go' -delete
 (cd "$released" && find . -name '*_test.go' -exec cp --parents --no-preserve=mode --target-directory "$copy" {} +)

@@ -13,7 +13,7 @@ copy=target/compat-clients/java
 rm -rf "$copy"
 mkdir -p "$copy"
 # The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{src,tests} "$copy"
+ln -s "$source"/{scripts,src,tests} "$copy"
 tar -c --exclude target --exclude src/test/java proto clients/java | tar -xC "$copy"
 # TestServer has moved from the tests into the client.
 (cd "$released" && tar -c --exclude TestServer.java ./*/src/test) | tar -xC "$copy/clients/java"

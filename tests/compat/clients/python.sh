@@ -17,7 +17,7 @@ cp -R --no-preserve=mode "$source"/{README.md,docs} "$copy"
 cp -R --no-preserve=mode "$source"/clients/python/{README.md,docs,pyproject.toml,tests} "$copy/clients/python"
 cp -R "$root/clients/python/src" "$copy/clients/python"
 # The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{src,tests} "$copy"
+ln -s "$source"/{scripts,src,tests} "$copy"
 
 # The tests use private modules that have since moved from _core into its subpackages. Each import gets its own statement
 # first. A path holds @ until the end, so that it is not rewritten again when a subpackage is named after a module.

@@ -15,7 +15,7 @@ copy=$tree/clients/typescript
 rm -rf "$tree"
 mkdir -p "$copy/dist"
 # The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{src,tests} "$tree"
+ln -s "$source"/{scripts,src,tests} "$tree"
 cd "$copy"
 cp -R --no-preserve=mode "$released"/{test,docs,README.md,tsconfig.json} "$root/clients/typescript/package.json" .
 [[ ! -d test/effects ]] || install -D -m 644 {"$released",.}/conformance/transaction.ts

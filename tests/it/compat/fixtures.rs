@@ -3,7 +3,7 @@
 //! They are restored into servers whose clocks are set to the time of the snapshot, so they never expire.
 
 use super::{BACKENDS, Backend, RECORD_LOSS, ROOT, Release, Saved, Stores, Variant};
-use super::{V1, V2, V3, V4, compression, read, start_redis, wait_for_queue, write};
+use super::{V1, V2, V3, V4, V5, compression, read, start_redis, wait_for_queue, write};
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
 use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
@@ -24,6 +24,8 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 const QUEUED: &str = "queued";
+/// The loss that `RECORD_LOSS` names.
+const LOSS_ID: &str = "6174542d7efd";
 
 /// The base64 DUMP and the PEXPIRETIME of each key.
 type Keys = BTreeMap<String, (String, i64)>;
@@ -40,6 +42,11 @@ struct Snapshot {
 }
 
 impl Variant {
+    /// Version 5 changed neither encryption nor the quorum.
+    fn has_fixture(&self) -> bool {
+        self.release != V5 || !(self.encrypted || self.backend == Backend::Quorum)
+    }
+
     fn path(self, extension: &str) -> String {
         let suffix = if self.encrypted { "-encrypted" } else { "" };
         let name = format!("{:?}{suffix}.{extension}", self.backend).to_lowercase();
@@ -92,28 +99,26 @@ fn member_name(member: &RedisServer) -> String {
 }
 
 async fn dump(redis: &RedisServer) -> Keys {
-    let encode = |(key, (value, expiry))| {
-        let key = String::from_utf8(key).unwrap();
-        (key, (BASE64_STANDARD.encode(value), expiry))
-    };
-    let mut dump = redis.dump().await;
-    // It omits the markers and the index of open claims.
-    for key in redis.list("KEYS cl:[mu]*").await {
-        let expiry = redis.query(&format!("PEXPIRETIME {key}")).await;
-        let value: Option<Vec<u8>> = redis.query(&format!("DUMP {key}")).await;
-        dump.extend(value.map(|value| (key.into_bytes(), (value, expiry))));
+    let mut connection = redis.connect().await;
+    let mut dump = Keys::new();
+    for key in redis.list("KEYS *").await {
+        let mut read = redis::pipe();
+        read.cmd("DUMP").arg(&key).cmd("PEXPIRETIME").arg(&key);
+        let (value, expiry): (Option<Vec<u8>>, i64) =
+            read.query_async(&mut connection).await.unwrap();
+        dump.extend(value.map(|value| (key, (BASE64_STANDARD.encode(value), expiry))));
     }
-    dump.into_iter().map(encode).collect()
+    dump
 }
 
 #[tokio::test]
 #[ignore = "rewrites the fixtures: make compat-fixtures"]
 async fn record() {
     for release in Release::selected() {
-        for variant in release.variants(BACKENDS) {
+        for variant in release.variants(BACKENDS).filter(Variant::has_fixture) {
             record_states(variant).await;
         }
-        if release != V1 {
+        if matches!(release, V2 | V3 | V4) {
             record_clients(release).await;
         }
     }
@@ -125,7 +130,7 @@ async fn record_states(variant: Variant) {
     let stores = Stores::start(variant, ledger_url).await;
     let flags = match variant.release {
         V3 => compression::FLAGS,
-        V4 => RECORD_LOSS,
+        V4 | V5 => RECORD_LOSS,
         _ => &[],
     };
     let server = stores.serve_with(&variant.release.binary(), flags).await;
@@ -298,8 +303,13 @@ async fn v4_is_readable() {
     read_everything(V4).await;
 }
 
+#[tokio::test]
+async fn v5_is_readable() {
+    read_everything(V5).await;
+}
+
 async fn read_everything(version: Release) {
-    for variant in version.variants(BACKENDS) {
+    for variant in version.variants(BACKENDS).filter(Variant::has_fixture) {
         let restored = Restored::start(variant).await;
         restored.restore_keys(|key| !key.contains(QUEUED)).await;
         restored.adopt_markers().await;
@@ -381,10 +391,21 @@ async fn v4_data_loss_stays_on_record() {
         let server = restored.stores.serve(FILE).await;
         let shell = Shell::new(server.grpc);
         let loss = shell.run("data-loss ls -o json", &[]).await.json();
-        assert!(
-            loss["id"] == "6174542d7efd" && loss["store"] == store,
-            "{loss}"
-        );
+        assert!(loss["id"] == LOSS_ID && loss["store"] == store, "{loss}");
+    }
+}
+
+/// Version 4 wrote no tombstone, so it is the control.
+#[tokio::test]
+async fn v5_tombstone_outlasts_its_loss() {
+    for version in [V4, V5] {
+        let restored = Restored::start(version.variants(&[Backend::Redis]).next().unwrap()).await;
+        restored.restore_keys(|_| true).await;
+        let expire = format!("HDEL cl:m:losses {LOSS_ID}");
+        assert!(restored.stores.redis.query::<bool>(&expire).await);
+        let server = restored.stores.serve_with(FILE, RECORD_LOSS).await;
+        let listed = Shell::new(server.grpc).exits(0, "data-loss ls").await;
+        assert_eq!(listed.stdout.contains(LOSS_ID), version == V4, "{listed:?}");
     }
 }
 

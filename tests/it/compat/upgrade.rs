@@ -66,10 +66,22 @@ async fn markers_keep_their_keys() {
         let variant = release.variants(&[Backend::Ledger]).next().unwrap();
         let stores = Stores::start(variant, Some(database.url())).await;
         let mut old = stores.serve(&release.binary()).await;
-        // Since 0.4.0, a ledger has two markers.
+        // Since 0.5.0, the ledger also names a random marker, which gets another name if it is lost.
+        let mut random = String::new();
+        if release.format >= 5 {
+            let sql = database.connect().await;
+            random = eventually("the random marker", async || {
+                let query = "SELECT 'cl:m:' || cache_marker FROM claimlock.timeline";
+                let row = sql.query_one(query, &[]).await.ok()?;
+                row.get::<_, Option<String>>(0)
+            })
+            .await;
+        }
+        // Since 0.4.0, a ledger has two fixed markers.
         let expected = if release.format >= 4 { 3 } else { 2 };
         let markers = eventually("all markers", async || {
-            let keys = stores.redis.list("KEYS cl:m*").await;
+            let mut keys = stores.redis.list("KEYS cl:m*").await;
+            keys.retain(|key| *key != random);
             (keys.len() == expected).then(|| keys.join(" "))
         })
         .await;

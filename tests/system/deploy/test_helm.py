@@ -15,7 +15,7 @@ from support import ROOT, claimlock, code_blocks, eventually, once, redis, run
 
 CHART = ROOT / "deploy/helm/claimlock"
 # The released commits that have a chart.
-RELEASES = ["8162bfa", "fe242b28", "01565665"]
+RELEASES = ["8162bfa", "fe242b28", "01565665", "7cf57a88"]
 REDIS = "redis.url=redis://127.0.0.1:1"
 LEDGER = "ledger.url=postgres://claimlock@127.0.0.1:1/claimlock"
 QUORUM = "lockQuorum.urls={redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3}"

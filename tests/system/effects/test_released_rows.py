@@ -1,4 +1,4 @@
-"""Today's clients continue the rows that the clients of 0.4.0 wrote, before and after the upgrade of their schema."""
+"""Today's clients and server continue what the releases wrote, before and after the upgrade of their schema."""
 
 import gzip
 import json
@@ -6,42 +6,78 @@ import os
 import subprocess
 import tempfile
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from database import ORDERS, SCHEMA, SCHEMA_1
-from shop import SERVICES, SOURCE, Shop
-from support import ROOT
+from shop import HTTP, SERVICES, SOURCE, WITH_RECEIPT, Shop
+from support import ROOT, until
+
+from claimlock.testing import find_binary, start_claimlock
 
 COMPAT = ROOT / "tests/compat"
-FIXTURE = COMPAT / "v4/fixtures/steps.json.gz"
+SCHEMA_2 = (COMPAT / "v5/schema.sql").read_text()
+SINCE_SCHEMA_2 = [SCHEMA_2] if SCHEMA == SCHEMA_2 else [SCHEMA_2, SCHEMA]
 TABLES = ["claimlock_effects", "claimlock_fences", "orders"]
+TABLES_2 = [*TABLES, "claimlock_resumables", "claimlock_audit"]
 # How the provider responds to the first attempt, which leaves a step in each state.
 STATES = {"finished": ("committed", 500), "pending": ("charged", 504), "unsent": ("sending", 412)}
+# The same for a resumable function. A resumer has also failed on "tried", and an operator has resolved "allowed".
+FUNCTION_STATES = {
+    "charged": ("charged", 504),
+    "recorded": ("recorded", 500),
+    "tried": ("committed", 500),
+    "unsent": ("mailing", 412),
+    "allowed": ("mailing", 504),
+    "mailed": ("mailed", 504),
+}
+# Dates the recording one day ago, so that its functions are due and have not been given up.
+MOVE_TIMES = """
+WITH shift AS (SELECT now() - interval '1 day' - max(at) AS d FROM claimlock_effects),
+  steps AS (UPDATE claimlock_effects SET created_at = created_at + d, at = at + d FROM shift),
+  changes AS (UPDATE claimlock_audit SET at = at + d FROM shift)
+UPDATE claimlock_resumables SET created_at = created_at + d, due_at = due_at + d, give_up_at = give_up_at + d FROM shift
+"""
 
 
 @pytest.fixture
 def shop(postgres):
     with tempfile.TemporaryDirectory() as directory, Shop() as shop:
-        shop.start(postgres.create_database(SCHEMA_1, ORDERS), Path(directory))
+        shop.start(postgres.create_database(ORDERS), Path(directory))
         yield shop
 
 
-def run_released_program(shop, language):
+def load(version, name):
+    return json.loads(gzip.decompress((COMPAT / f"v{version}/fixtures/{name}.json.gz").read_bytes()))
+
+
+def save(version, name, fixture):
+    (COMPAT / f"v{version}/fixtures/{name}.json.gz").write_bytes(gzip.compress(json.dumps(fixture, indent=1).encode()))
+
+
+def run(*command, **variables):
+    subprocess.run(command, env=os.environ | variables, check=True)
+
+
+def run_released_program(shop, version, language):
     # Rust has no typed results. Its program is a part of clients/conformance/tests/clients.rs.
     if language != "rust":
         variables = {"CLAIMLOCK_ENDPOINT": shop.server.endpoint, "DATABASE_URL": shop.database_url}
-        subprocess.run([COMPAT / "run.sh", "4", language, SOURCE / "clients"], env=os.environ | variables, check=True)
+        run(COMPAT / "run.sh", str(version), language, SOURCE / "clients", **variables)
 
 
-def restore(shop):
-    fixture = json.loads(gzip.decompress(FIXTURE.read_bytes()))
-    for table in TABLES:
+def restore(shop, version):
+    fixture = load(version, "steps")
+    for table in fixture.keys() & TABLES_2:
         shop.db.execute(f"TRUNCATE {table}")
         rows = json.dumps(fixture[table])
         shop.db.execute(f"INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, %s)", [rows])
     shop.db.execute("SELECT setval('orders_id_seq', max(id)) FROM orders")
-    shop.provider.charges.clear()
-    shop.provider.charges.update(fixture["charges"])
+    for name, sent in (("charges", shop.provider.charges), ("mails", shop.provider.mails)):
+        sent.clear()
+        sent.update(fixture.get(name, {}))
+    if "claimlock_resumables" in fixture:
+        shop.db.execute(MOVE_TIMES)
 
 
 def continue_rows(shop, worker):
@@ -65,17 +101,98 @@ def continue_rows(shop, worker):
 
 @pytest.mark.parametrize("language", SERVICES)
 def test_rows_are_continued(shop, language):
+    shop.db.execute(SCHEMA_1)
     worker = shop.start_worker(language)
     for schema in (SCHEMA_1, SCHEMA):
-        restore(shop)
+        restore(shop, 4)
         shop.db.execute(schema)
         shop.lose_redis()
         continue_rows(shop, worker)
-        run_released_program(shop, language)
+        run_released_program(shop, 4, language)
 
 
-@pytest.mark.skipif("RECORD" not in os.environ, reason="rewrites the fixture: make compat-fixtures")
-def test_record(shop):
+def finish_functions(shop, worker):
+    def keys(*endings):
+        return [f"{writer}-{ending}" for writer in SERVICES for ending in endings]
+
+    def retry(key):
+        reply = worker.retry(key, WITH_RECEIPT, runs=1)
+        assert (reply.status_code, reply.json()) == (201, shop.effects(key)), key
+        assert (shop.counts(key), len(shop.provider.mails[key])) == ((1, 1), 1), key
+
+    retried, resumed = (keys(*(f"{state}-{how}" for state in FUNCTION_STATES)) for how in ("retried", "resumed"))
+    # The provider never received these charges, so only an operator can decide.
+    stuck = keys("sending")
+    assert shop.unfinished(*retried, *resumed) == {*retried, *resumed}
+    for key in retried:
+        retry(key)
+    assert worker.resume() == {"finished": len(resumed), "failed": len(stuck)}
+    assert shop.unfinished(*retried, *resumed, *stuck) == set(stuck)
+    assert {shop.counts(key) for key in stuck} == {(0, 0)}
+    shop.provider.visits.clear()
+    for key in resumed + keys("finished"):
+        retry(key)
+    assert not shop.provider.visits, "a function with a result ran again"
+
+
+@pytest.mark.parametrize("language", SERVICES)
+def test_functions_are_finished(shop, language):
+    shop.db.execute(SCHEMA_2)
+    worker = shop.start_worker(language)
+    for schema in SINCE_SCHEMA_2:
+        restore(shop, 5)
+        shop.db.execute(schema)
+        shop.lose_redis()
+        finish_functions(shop, worker)
+        run_released_program(shop, 5, language)
+
+
+def restore_deployments(shop, root):
+    for name, text in load(5, "init").items():
+        text = text.replace("recorded_database", shop.db.info.dbname).replace("port=1&", f"port={shop.db.info.port}&")
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch(0o600)
+        (root / name).write_text(text.replace("redis://127.0.0.1:1", shop.redis_url))
+    # The CAs get new dates, so that the fixture never expires. Their names, keys and extensions stay the same.
+    for deployment in root.iterdir():
+        for path in deployment.rglob("ca.crt"):
+            run("openssl", "x509", "-in", path, "-signkey", deployment / "ca/ca.key", "-days", "3650", "-out", path)
+        run(find_binary(), "renew-certificate", deployment)
+
+
+# The suite is selected by language.
+@pytest.mark.parametrize("language", ["python"])
+def test_init_directory_still_works(shop, tmp_path, language):
+    restore_deployments(shop, tmp_path)
+    hosts = tmp_path / "hosts"
+    run("psql", "--no-psqlrc", shop.database_url, "--file", hosts / "database.sql")
+    run("redis-cli", "-s", shop.redis_url.removeprefix("unix://"), "CONFIG", "SET", "appendonly", "yes")
+    checked = f'claimlock_steps_check_ok{{database="{shop.db.info.dbname}"}} 1'
+    for schema in SINCE_SCHEMA_2:
+        restore(shop, 5)
+        shop.db.execute(schema)
+        with start_claimlock(flags=["--config", str(hosts / "server/claimlock.toml"), "--drain-delay=0s"]) as server:
+            until(lambda: HTTP.get(f"http://{server.http_addr}/metrics").text, lambda text: checked in text)
+            endpoint = {"CLAIMLOCK_ENDPOINT": f"https://{server.grpc_addr}"}
+            lines = (hosts / "application/claimlock.env").read_text().replace("/srv", str(tmp_path)).splitlines()
+            worker = shop.start_worker(language, **dict(line.split("=") for line in lines) | endpoint)
+            assert worker.retry(uuid4().hex, runs=1).status_code == 201
+            config = hosts / "operator/claimlock.toml"
+            run(COMPAT / "run.sh", "5", "operator", SOURCE / "clients", CLAIMLOCK_CONFIG=config, **endpoint)
+
+
+def records(commit):
+    return pytest.mark.skipif(os.environ.get("RECORD") != commit, reason="rewrites a fixture: make compat-fixtures")
+
+
+def dump(shop, tables):
+    rows = {table: shop.column(f"SELECT to_json(row) FROM {table} AS row") for table in tables}
+    return rows | {"charges": shop.provider.charges, "mails": shop.provider.mails}
+
+
+@records("01565665")
+def test_record_steps(shop):
+    shop.db.execute(SCHEMA_1)
     for language in SERVICES:
         worker = shop.start_worker(language)
         for state, fault in STATES.items():
@@ -84,11 +201,46 @@ def test_record(shop):
             assert not worker.post(key).is_success
             assert (shop.is_pending(key), any(shop.counts(key))) == (state == "pending", state != "unsent")
         assert worker.post(f"{language}-fenced", f"fence:{language}").status_code == 201
-        run_released_program(shop, language)
+        run_released_program(shop, 4, language)
 
     # The programs write these steps again in each test.
     shop.db.execute("DELETE FROM claimlock_effects WHERE name LIKE 'new%'")
     # Tokens follow the clock. Earlier ones also suit a machine whose clock is behind this one.
     shop.db.execute("UPDATE claimlock_fences SET token = token / 2")
-    fixture = {table: shop.column(f"SELECT to_json(row) FROM {table} AS row") for table in TABLES}
-    FIXTURE.write_bytes(gzip.compress(json.dumps(fixture | {"charges": shop.provider.charges}, indent=1).encode()))
+    save(4, "steps", dump(shop, TABLES))
+
+
+@records("7cf57a88")
+def test_record_functions(shop):
+    shop.db.execute(SCHEMA_2)
+    faults = {f"{state}-{how}": fault for state, fault in FUNCTION_STATES.items() for how in ("retried", "resumed")}
+    allowed = []
+    for language in SERVICES:
+        worker = shop.start_worker(language)
+        assert worker.retry(f"{language}-finished", WITH_RECEIPT, runs=1).status_code == 201
+        for state, fault in (faults | {"sending": ("sending", 504)}).items():
+            key = f"{language}-{state}"
+            shop.provider.fail(key, *fault)
+            assert worker.post(key, WITH_RECEIPT, runs=1).status_code == 409
+            if state.startswith("tried"):
+                shop.provider.fail(key, *fault)
+                assert shop.resume(worker, key) == {"finished": 0, "failed": 1}
+            elif state.startswith("allowed"):
+                allowed.append(shop.provider.references[key])
+        run_released_program(shop, 5, language)
+
+    # This makes the functions due, so it follows the resumers.
+    for reference in allowed:
+        flags = ["--force", "--yes", "--reason=not sent", "--steps-database-url", shop.database_url]
+        shop.cli("steps", "allow-retry", reference, *flags).check_returncode()
+    shop.db.execute("UPDATE claimlock_audit SET operator = 'operator@host'")
+    save(5, "steps", dump(shop, TABLES_2))
+
+
+@records("7cf57a88")
+def test_record_init(tmp_path):
+    database = "--steps-database-url=postgres://postgres@127.0.0.1:1/recorded_database"
+    for name, flag in (("hosts", "--host=127.0.0.1"), ("helm", "--kubernetes=shop")):
+        run(find_binary(), "init", tmp_path / name, flag, database, "--redis-url=redis://127.0.0.1:1")
+    files = {str(path.relative_to(tmp_path)): path for path in sorted(tmp_path.rglob("*")) if path.is_file()}
+    save(5, "init", {name: path.read_text().replace(str(tmp_path), "/srv") for name, path in files.items()})
