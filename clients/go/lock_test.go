@@ -1,6 +1,7 @@
 package claimlock_test
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -172,16 +173,18 @@ func TestLeasesEndWithTheirWork(t *testing.T) {
 				return err
 			})
 		}()
+		var wait time.Duration
 		if <-started; name == "cancelled" {
 			cancel()
+			wait = 10 * time.Second // Slow calls continue in the background. The leases are 30 s.
 			if <-returned; released.Load() != 2 {
 				t.Error("returned before sending Abandon and ReleaseLock")
 			}
 		} else if err := client.Close(); (err != nil) != held {
 			t.Errorf("%s: Close returned %v", name, err)
 		}
-		_, lockErr := other.TryLock(t.Context(), key, claimlock.LockOptions{})
-		_, _, claimErr := other.Begin(t.Context(), claimlock.Request{Key: key})
+		_, lockErr := other.Lock(t.Context(), key, claimlock.LockOptions{Wait: cmp.Or(wait, claimlock.NoWait)})
+		_, _, claimErr := other.Begin(t.Context(), claimlock.Request{Key: key, Wait: wait})
 		if (lockErr != nil) != held || (claimErr != nil) != held {
 			t.Errorf("%s: got %v and %v", name, lockErr, claimErr)
 		}

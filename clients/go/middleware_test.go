@@ -84,6 +84,7 @@ func TestMiddlewareWithNetHTTPHandlers(t *testing.T) {
 			first: "200", retry: "409 response-gone",
 		},
 		"handler stops at its deadline without a response": {
+			options: func(o *claimlock.HTTPOptions) { o.Wait = 10 * time.Second }, // Abandon may continue in the background.
 			before: func(r *http.Request) *http.Request {
 				ctx, cancel := context.WithTimeout(r.Context(), time.Second)
 				t.Cleanup(cancel)

@@ -71,6 +71,8 @@ async fn layer_arrangements() {
 async fn late_upstream_response() {
     let stack = Stack::start(&[
         "--upstream-timeout=5s",
+        // Longer than the waits, so that expiry cannot hide a lost Abandon.
+        "--lease=2m",
         "--route=/ on-failure=take-over wait=30s",
         "--route=/hooks event-id=header:idempotency-key",
     ])

@@ -84,6 +84,7 @@ func synchronize(c *gin.Context) {
 func TestTimeouts(t *testing.T) {
 	gin.SetMode(gin.TestMode)
 	client, options := claimlocktest.NewClient(t), claimlock.HTTPOptions{Shared: true, OnLeaseOver: claimlock.TakeOver}
+	options.Wait = 20 * time.Second // After a timeout, the claim may end in the background. Its lease is 30 s.
 	plain, forGin := client.Middleware(options), claimlockgin.Middleware(client, options)
 	forEcho, forEcho5 := claimlockecho.Middleware(client, options), claimlockecho5.Middleware(client, options)
 	standard := func(h http.Handler) http.Handler { return http.TimeoutHandler(h, limit, "") }

@@ -60,6 +60,9 @@ import org.junit.jupiter.params.provider.ValueSource;
 /** What is specific to Java, or not covered by the conformance suite. */
 @Timeout(60)
 class ClaimlockTest {
+  /** For a call that continues in the background. A lease takes longer to expire. */
+  private static final Duration BACKGROUND_WAIT = Duration.ofSeconds(20);
+
   private static TestServer server;
   private static Claimlock client;
 
@@ -189,7 +192,7 @@ class ClaimlockTest {
           return "done";
         });
     assertThat(Thread.interrupted()).isTrue();
-    assertThat(replayOf(client, key)).isEqualTo("done");
+    assertThat(replayOf(client, key.maxWait(BACKGROUND_WAIT))).isEqualTo("done");
   }
 
   @Test
@@ -269,7 +272,7 @@ class ClaimlockTest {
                     Codec.TEXT,
                     claim -> client.idempotent(inner, Codec.TEXT, declined).value()))
         .isInstanceOf(NoEffectException.class);
-    assertThat(replayOf(client, inner)).isEqualTo("ran again");
+    assertThat(replayOf(client, inner.maxWait(BACKGROUND_WAIT))).isEqualTo("ran again");
     assertThat(client.claim(outer)).isInstanceOf(ClaimResult.Uncertain.class);
   }
 

@@ -79,7 +79,7 @@ class MvcTest {
     @Bean
     FilterRegistrationBean<IdempotencyFilter> impatient(Claimlock client) {
       var options = new IdempotencyOptions(OnLeaseOver.TAKE_OVER).shared().paths("/brief/*");
-      options.claim(claim -> claim.maxWait(Duration.ofSeconds(30)));
+      options.claim(claim -> claim.maxWait(Duration.ofSeconds(30)).lease(Duration.ofMinutes(2)));
       return IdempotencyFilter.registration(client, options.lateResponseTimeout(Duration.ZERO));
     }
 
@@ -180,6 +180,8 @@ class MvcTest {
             "--claimlock.http.paths=/pay,/raw,/late/{*kind}",
             "--claimlock.http.shared=true",
             "--claimlock.http.max-wait=30s",
+            // Longer than the wait, so that expiry cannot hide a lost Abandon.
+            "--claimlock.http.lease=2m",
             "--claimlock.http.on-lease-over=take-over");
   }
 
