@@ -21,8 +21,8 @@ public final class Training extends CoordinationServiceGrpc.CoordinationServiceI
     var address = new InetSocketAddress(InetAddress.getLoopbackAddress(), 0);
     Server server =
         NettyServerBuilder.forAddress(address).addService(new Training()).build().start();
-    try (var orders =
-        Orders.start("0", "--claimlock.endpoint=http://localhost:" + server.getPort())) {
+    String endpoint = "--claimlock.endpoint=http://localhost:" + server.getPort();
+    try (var orders = Orders.start("0", endpoint, "--claimlock.call-timeout=2m")) {
       var url = URI.create(Orders.urlOf(orders) + "/orders").toURL();
       var connection = (HttpURLConnection) url.openConnection();
       connection.setRequestMethod("POST");
