@@ -20,6 +20,7 @@ from claimlock.v1.coordination_pb2_grpc import CoordinationServiceStub as Stub
 
 CLAIM_LEASE = timedelta(minutes=2)  # Not renewed, so it must cover the work and the retries.
 LOCK_LEASE = timedelta(seconds=6)  # Short for the demonstration; the default is 30 s.
+PAGE_SECONDS = 2  # One step of the work, which must be much shorter than the lease.
 RETRYABLE = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "CANCELLED", "INTERNAL", "UNKNOWN"}
 METADATA = [("traceparent", os.environ.get("TRACEPARENT") or f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01")]
 
@@ -57,21 +58,26 @@ def require(response: Any, outcome: str) -> Any:
 
 def once(stub: Stub, key: str, body: bytes, work: Callable[[], bytes]) -> bytes:
     """Runs the work and stores its result, or returns the result of an earlier run."""
-    token, effect = secrets.token_hex(16), pb.ABANDON_EFFECT_NONE
+    token = secrets.token_hex(16)
     policy = pb.LEASE_OVER_POLICY_MARK_UNCERTAIN  # After a crash, block the key instead of repeating the work.
     request = pb.ClaimRequest(key=key, claim_token=token, body=body, lease=CLAIM_LEASE, on_lease_over=policy)
-    try:
-        response, _ = call(stub.Claim, request)
-        if response.replay.HasField("response"):
-            return bytes(response.replay.response.body)
-        receipt = require(response, "claimed").receipt
-        effect = pb.ABANDON_EFFECT_UNKNOWN
-        result = pb.StoredResponse(body=work())
-    except BaseException as error:
-        effect = pb.ABANDON_EFFECT_NONE if isinstance(error, Declined) else effect
-        # This also frees a grant whose responses were all lost. It never affects another holder.
+
+    def abandon(effect: pb.AbandonEffect) -> None:
         with suppress(grpc.RpcError):
             call(stub.Abandon, pb.AbandonRequest(key=key, claim_token=token, effect=effect))
+
+    try:
+        response, _ = call(stub.Claim, request)
+    except BaseException:
+        abandon(pb.ABANDON_EFFECT_NONE)  # The key may have been granted, and every response lost.
+        raise
+    if response.replay.HasField("response"):
+        return bytes(response.replay.response.body)
+    receipt = require(response, "claimed").receipt  # Lets Complete succeed even if Redis loses the claim.
+    try:
+        result = pb.StoredResponse(body=work())
+    except BaseException as error:
+        abandon(pb.ABANDON_EFFECT_NONE if isinstance(error, Declined) else pb.ABANDON_EFFECT_UNKNOWN)
         raise
     response, _ = call(stub.Complete, pb.CompleteRequest(key=key, claim_token=token, receipt=receipt, response=result))
     require(response, "completed")
@@ -83,18 +89,19 @@ class Lease:
 
     def __init__(self, sent: float, acquired: pb.LockAcquired) -> None:
         self.fencing_token, self.expiry = acquired.fencing_token, 0.0
-        self.ended, self.reason = threading.Event(), "the lease expired"
+        self.ended, self.reason = threading.Event(), "the lease was not renewed in time"
         self.extend(sent, acquired)
 
     def extend(self, sent: float, grant: pb.LockAcquired | pb.Renewed) -> None:
         # Count from the request, because the response may have been delayed.
         self.expiry = max(self.expiry, sent + grant.lease_left.ToTimedelta().total_seconds())
 
-    def is_held(self) -> bool:
-        return not self.ended.is_set() and time.monotonic() < self.expiry
+    def is_held(self, seconds: float = 0) -> bool:
+        return not self.ended.is_set() and time.monotonic() + seconds < self.expiry
 
-    def check(self) -> None:
-        if not self.is_held():
+    def check(self, seconds: float) -> None:
+        """Raises unless the lease outlasts a step of this length, because nothing interrupts a step."""
+        if not self.is_held(seconds):
             raise NotHeld(f"lost the lock: {self.reason}")
 
 
@@ -138,12 +145,13 @@ def locked(stub: Stub, resource: str) -> Iterator[Lease]:
         lock = pb.LockRef(resource=resource, lock_token=token)
         threading.Thread(target=keep_alive, args=(stub, lock, lease), daemon=True).start()
         yield lease
-        lease.check()
     finally:
         was_held = lease.is_held()
         lease.ended.set()
         if was_held:
             response, _ = call(stub.ReleaseLock, pb.ReleaseLockRequest(resource=resource, lock_token=token))
+    if not was_held:
+        raise NotHeld(f"lost the lock: {lease.reason}")
     require(response, "released")
 
 
@@ -169,9 +177,9 @@ def main() -> None:
             print("result:", once(stub, "order-2001", b"4200 cents", lambda: charge("valid card")).decode())
         with locked(stub, "monthly-report") as lease:
             for page in range(1, 5):
-                lease.check()
+                lease.check(PAGE_SECONDS)
                 print("writing page", page, "with fencing token", lease.fencing_token, flush=True)
-                time.sleep(3)
+                time.sleep(PAGE_SECONDS)
         print("released the lock")
 
 

@@ -147,7 +147,7 @@ def test_silent_stream_stops_the_work(server: Service) -> None:
         hang(context)
 
     result = Relay(reply_late_then_hang).run_example(server)
-    assert (result.returncode, result.stderr) == (1, "lost the lock: the lease expired\n")
+    assert (result.returncode, result.stderr) == (1, "lost the lock: the lease was not renewed in time\n")
     assert "page 1" in result.stdout
     assert "page 4" not in result.stdout
     with Claimlock(server.endpoint) as client:
