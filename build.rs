@@ -67,12 +67,16 @@ fn commit() -> Option<String> {
         let output = output.ok().filter(|output| output.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    let sources = "src lua migrations proto clients/rust/src build.rs Cargo.toml Cargo.lock";
-    // A test build keeps its commit until a source changes, so that committing rebuilds nothing.
-    let is_test_build = std::env::var_os("CARGO_FEATURE_FAULTS").is_some();
-    let head = git("rev-parse --git-path logs/HEAD");
-    let head = head.filter(|path| !is_test_build && Path::new(path).exists());
-    for path in sources.split(' ').chain(head.as_deref()) {
+    let sources = "src lua migrations proto clients/rust/src build.rs Cargo.toml Cargo.lock :!*.md";
+    // Test builds and quick builds keep their commit until a source changes, so that committing rebuilds nothing.
+    let keeps_commit = ["CARGO_FEATURE_FAULTS", "QUICK_BUILD"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    let head = git("rev-parse --git-path logs/HEAD").filter(|_| !keeps_commit);
+    let files = git(&format!("ls-files {sources}"))?;
+    let watched = files.lines().chain(head.as_deref());
+    // Cargo treats a missing file as always changed.
+    for path in watched.filter(|path| Path::new(path).exists()) {
         println!("cargo::rerun-if-changed={path}");
     }
     let changes = git(&format!("--no-optional-locks status --porcelain {sources}"))?;

@@ -72,6 +72,11 @@ if [[ -z $binary && $1 != record-layout ]]; then
     binary=$PWD/target/release/claimlock
 fi
 
+# The quick build of `make run` prints a warning on standard error.
+for server in "$binary" "$baseline"; do
+    [[ -z $server ]] || "$server" --version 2>&1 >/dev/null | sed "s|^claimlock:|warning: $server:|" >&2
+done
+
 command=()
 read -ra words <<<"$template"
 for word in "${words[@]}"; do

@@ -51,6 +51,7 @@ start_claimlock() { # binary, flags...: replaces the process named "server", and
     local store=()
     [[ $* == *--redis-url* || $* == *--data-dir* ]] || store=(--data-dir "$dir/data")
     stop server
+    "$1" --version >/dev/null # a quick build prints a warning
     start server env -u CLAIMLOCK_BIN "$1" serve --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 "${store[@]}" "${@:2}"
     await server grep -q ' and HTTP on ' "$dir/server.out"
     endpoint=$(sed -n 's|.* gRPC on \([^ ]*\) and HTTP.*|http://\1|p' "$dir/server.out")

@@ -4,6 +4,10 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 umask 022
 binary=$1 version=$2 commit=$3 image=$4
+if [[ $("$binary" --version 2>&1) == *'quick build'* ]]; then
+    echo "error: $binary is the quick build of 'make run'; package an optimised one with 'make dist'" >&2
+    exit 1
+fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 out=$work/dist source=$work/source

@@ -288,6 +288,14 @@ fn authenticator(settings: &Config) -> Result<Authenticator, CredentialsError> {
     }
 }
 
+/// Set in the build of `make run`, which has the same path as an optimised one; see `.config/quick-build.toml`.
+pub(crate) const BUILD_WARNING: Option<&str> = match option_env!("QUICK_BUILD") {
+    Some(_) => Some(
+        "this quick build runs slowly; for production or benchmarks, use `cargo build --release`",
+    ),
+    None => None,
+};
+
 /// Serves until `shutdown` is cancelled, then drains. Returns the deadline for the remaining
 /// shutdown steps.
 async fn serve(
@@ -306,6 +314,9 @@ async fn serve(
         .map(|files| Tls::open(files, metrics.clone()))
         .transpose()?;
     tracing::info!(version, commit, "starting");
+    if let Some(warning) = BUILD_WARNING {
+        tracing::warn!("{warning}");
+    }
     let databases: Result<_, _> = settings
         .steps_databases
         .iter()

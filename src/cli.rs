@@ -193,10 +193,20 @@ impl Invocation {
             Subcommands::Doctor(doctor) => doctor.run().await,
             Subcommands::Verify(verify) => verify.run().await,
             Subcommands::LogHash(log_hash) => log_hash.run(),
-            Subcommands::Bench(bench) => bench.run(matches).await,
+            Subcommands::Bench(bench) => {
+                warn_of_quick_build();
+                bench.run(matches).await
+            }
             Subcommands::Completions(completions) => completions.run(command()),
             Subcommands::Man(man) => man.run(command()),
         }
+    }
+}
+
+/// Writes to standard error, so that programs that parse the output are unaffected.
+fn warn_of_quick_build() {
+    if let Some(warning) = app::BUILD_WARNING {
+        terminal::output::note(warning);
     }
 }
 
@@ -278,6 +288,9 @@ impl Error {
         match self {
             Self::Line(error) => {
                 let _ = print_usage_error(error);
+                if error.kind() == clap::error::ErrorKind::DisplayVersion {
+                    warn_of_quick_build();
+                }
             }
             _ => {
                 terminal::output::note(self);
