@@ -115,7 +115,7 @@ async fn embedded_backup_loaded_or_rejected() {
     let after_a_start = format!("{}/. dump.rdb $DATA_DIR", original.path.display());
     for (files, named) in [
         ("dump.rdb $DATA_DIR/monday.rdb", "monday.rdb"),
-        ("/dev/null $DATA_DIR/dump.rdb", "dump.rdb"),
+        ("dump.rdb $DATA_DIR; : >$DATA_DIR/dump.rdb", "dump.rdb"),
         ("appendonlydir/* $DATA_DIR", "appendonly.aof."),
         ("appendonlydir $DATA_DIR; rm $DATA_DIR/*/*.manifest", "incr"),
         (&after_a_start, "dump.rdb"),

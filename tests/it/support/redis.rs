@@ -77,7 +77,7 @@ pub struct RedisServer {
     pub is_cache: bool,
 }
 
-/// Each key's DUMP and PEXPIRETIME.
+/// Each key's serialised value and PEXPIRETIME.
 pub type Dump = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
 
 impl RedisServer {

@@ -9,7 +9,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 #[tokio::test]
 async fn dump_detects_changes() {
     let redis = RedisServer::start().await;
-    for (change, without_expiry) in [("SET k a", 1), ("APPEND k b", 1), ("EXPIRE k 600", 0)] {
+    for (change, without_expiry) in [
+        ("SET k a", 1),
+        ("APPEND k b", 1),
+        ("EXPIRE k 600", 0),
+        ("HSET h field a", 1),
+        ("HSET h field b", 1),
+    ] {
         let before = redis.dump().await;
         redis.run(change).await;
         assert_ne!(redis.dump().await, before, "{change}");

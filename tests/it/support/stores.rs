@@ -202,7 +202,7 @@ impl Stores {
 
     /// Every key with its value. Panics if one is not a string; claims store only strings.
     pub async fn strings(&self) -> BTreeMap<String, Vec<u8>> {
-        let values = self.redis.for_all_keys::<Option<Vec<u8>>>("GET").await;
+        let values = self.redis.for_all_keys::<Option<Vec<u8>>>(&["GET"]).await;
         values
             .into_iter()
             // A key may have expired since it was listed.

@@ -334,7 +334,7 @@ async fn ttl_caps_every_key() {
     let mut s = Runner::start().await;
     let capped = |row: Row| row.with(|row| row.ttl = Some(2 * MINUTE_US));
     let minutes_left = async |s: &Runner| {
-        let ttls = s.scripts.redis.redis.for_all_keys::<i64>("TTL").await;
+        let ttls = s.scripts.redis.redis.for_all_keys::<i64>(&["TTL"]).await;
         Vec::from_iter(ttls.values().map(|seconds| (seconds + 30) / 60))
     };
     // A row that is older than the cap may have been superseded.

@@ -8,10 +8,17 @@ use std::collections::BTreeMap;
 use std::fs;
 
 const SCAN_PAGE: usize = 1000;
+/// DUMP, except for a hash, where even a read can change the order of the fields by advancing a rehash.
+const SERIALISE: &str = "
+    if redis.call('TYPE', KEYS[1]).ok ~= 'hash' then return redis.call('DUMP', KEYS[1]) end
+    local fields = redis.call('HKEYS', KEYS[1])
+    table.sort(fields)
+    for i, field in ipairs(fields) do fields[i] = {field, redis.call('HGET', KEYS[1], field)} end
+    return cmsgpack.pack(fields)";
 
 impl RedisServer {
     pub async fn keys_without_expiry(&self) -> Vec<String> {
-        let mut expiries = self.for_all_keys::<i64>("PTTL").await;
+        let mut expiries = self.for_all_keys::<i64>(&["PTTL"]).await;
         expiries.retain(|_, expiry| *expiry == -1);
         let keys = expiries.keys().map(|key| String::from_utf8_lossy(key));
         keys.map(String::from).collect()
@@ -20,8 +27,9 @@ impl RedisServer {
     /// All keys and values, to detect changes. With a ledger, a cached
     /// claim is represented by its version, because any call may refresh the times in an old entry.
     pub async fn dump(&self) -> Dump {
-        let values = self.for_all_keys::<Option<Vec<u8>>>("DUMP").await;
-        let expiries = self.for_all_keys::<i64>("PEXPIRETIME").await;
+        let serialise = ["EVAL", SERIALISE, "1"];
+        let values = self.for_all_keys::<Option<Vec<u8>>>(&serialise).await;
+        let expiries = self.for_all_keys::<i64>(&["PEXPIRETIME"]).await;
         let mut dump: Dump = values
             .into_iter()
             // A key may have expired since the SCAN.
@@ -39,7 +47,7 @@ impl RedisServer {
     }
 
     /// The reply to a single-key command for every key of every shard.
-    pub async fn for_all_keys<T: FromRedisValue>(&self, command: &str) -> BTreeMap<Vec<u8>, T> {
+    pub async fn for_all_keys<T: FromRedisValue>(&self, command: &[&str]) -> BTreeMap<Vec<u8>, T> {
         let mut all = BTreeMap::new();
         for shard in self.shards() {
             let mut connection = shard.connect().await;
@@ -123,14 +131,14 @@ async fn all_keys(connection: &mut MultiplexedConnection) -> Vec<Vec<u8>> {
 
 async fn for_each_key<T: FromRedisValue>(
     connection: &mut MultiplexedConnection,
-    command: &str,
+    command: &[&str],
     keys: &[Vec<u8>],
 ) -> Vec<T> {
     let mut replies = Vec::with_capacity(keys.len());
     for page in keys.chunks(SCAN_PAGE) {
         let mut pipeline = redis::pipe();
         for key in page {
-            pipeline.cmd(command).arg(key);
+            pipeline.cmd(command[0]).arg(&command[1..]).arg(key);
         }
         let page: Vec<T> = pipeline.query_async(connection).await.unwrap();
         replies.extend(page);
