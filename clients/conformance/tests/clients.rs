@@ -1,6 +1,7 @@
 //! Presents the tests of every client to nextest, so that all languages share one concurrency budget and one report.
 //!
-//! Each file of tests or conformance cases is one test here. `make all-clients` builds what they run.
+//! Each file of tests or conformance cases is one test here, except that the HTTP files that can share an order service
+//! form the test `shared`. `make all-clients` builds what they run.
 
 #[rustfmt::skip]
 #[allow(deprecated, clippy::all, reason = "the program is never edited")]
@@ -14,6 +15,10 @@ mod rust_v3;
 #[allow(deprecated, clippy::all, reason = "the program is never edited")]
 #[path = "../../../tests/compat/v4/rust_v4.rs"]
 mod rust_v4;
+#[rustfmt::skip]
+#[allow(deprecated, clippy::all, reason = "the program is never edited")]
+#[path = "../../../tests/compat/v5/rust_v5.rs"]
+mod rust_v5;
 
 #[path = "clients/election.rs"]
 mod election;
@@ -42,7 +47,7 @@ const JAVA: &str = "java/conformance/run.sh";
 const RUST: &str = env!("CARGO_BIN_EXE_claimlock-rust-driver");
 const RUST_ORDERS: &str = env!("CARGO_BIN_EXE_claimlock-rust-orders");
 
-/// How much of a suite `make test` runs. `make test-matrix` runs the rest.
+/// How much of a suite `make test-ci` runs. `make test-matrix` runs the rest.
 #[derive(Clone, Copy, PartialEq)]
 enum Gate {
     Full,
@@ -71,7 +76,7 @@ const LIGHTWEIGHT: [&str; 3] = ["rust", "axum", "go"];
 #[rustfmt::skip]
 const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
     ("calls", "rust", Gate::Full, &[RUST]),
-    ("calls", "typescript", Gate::Full, &["node", "typescript/dist/conformance/driver.js"]),
+    ("calls", "typescript", Gate::Full, &["node", "typescript/dist/bundled/driver.js"]),
     ("calls", "python-async", Gate::Full, &[PYTHON, "python/conformance/driver.py", "--mode", "async"]),
     ("calls", "python-sync", Gate::Smoke, &[PYTHON, "python/conformance/driver.py", "--mode", "sync"]),
     ("calls", "go", Gate::Full, &[GO, "driver"]),
@@ -80,7 +85,7 @@ const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
     ("http", "gateway", Gate::Smoke, &[RUST_ORDERS, "--gateway"]),
     ("http", "go", Gate::Full, &[GO, "orders"]),
     ("http", "spring", Gate::Smoke, &[JAVA, "Orders"]),
-    ("http", "express", Gate::Full, &["node", "typescript/dist/conformance/orders-express.js"]),
+    ("http", "express", Gate::Full, &["node", "typescript/dist/bundled/orders-express.js"]),
     ("http", "express4", Gate::Smoke, &["node", "typescript/dist/conformance/orders-express.js", "--express4"]),
     ("http", "hono", Gate::Smoke, &["node", "typescript/dist/conformance/orders-hono.js"]),
     ("http", "fastify", Gate::Smoke, &["node", "typescript/dist/conformance/orders-fastify.js"]),
@@ -122,7 +127,10 @@ fn conformance() -> Vec<Trial> {
         } else {
             "1"
         };
+        let mut groups = BTreeMap::<(String, bool), Vec<PathBuf>>::new();
         for (stem, file) in files(&format!("conformance/cases/{suite}"), "", ".yaml") {
+            let shares = suite == "http" && !fs::read_to_string(&file).unwrap().contains("alone:");
+            let group = if shares { "shared" } else { &stem };
             for pipeline in [false, true] {
                 if pipeline && (suite != "calls" || UNARY_ONLY.contains(&client)) {
                     continue;
@@ -130,24 +138,29 @@ fn conformance() -> Vec<Trial> {
                 let in_gate = (gate == Gate::Full && !pipeline) || SMOKE_FILES.contains(&&*stem);
                 let tier = if in_gate { "conformance" } else { "matrix" };
                 let transport = if pipeline { "pipeline" } else { suite };
-                let (name, file) = (
-                    format!("{tier}::{client}::{transport}::{stem}"),
-                    file.clone(),
-                );
-                tests.push(Trial::test(name, move || {
-                    let directory = tempfile::tempdir()?;
-                    let cases = directory.path().join("cases").join(suite);
-                    fs::create_dir_all(&cases)?;
-                    fs::copy(&file, cases.join(file.file_name().unwrap()))?;
-                    run(command(env!("CARGO_BIN_EXE_claimlock-conformance"), ".")
-                        .args([suite, "--client", client, "--jobs", jobs, "--directory"])
-                        .arg(directory.path())
-                        .args(pipeline.then_some("--pipeline"))
-                        .args((client == "gateway").then_some("--gateway"))
-                        .arg("--")
-                        .args(driver))
-                }));
+                let name = format!("{tier}::{client}::{transport}::{group}");
+                groups
+                    .entry((name, pipeline))
+                    .or_default()
+                    .push(file.clone());
             }
+        }
+        for ((name, pipeline), files) in groups {
+            tests.push(Trial::test(name, move || {
+                let directory = tempfile::tempdir()?;
+                let cases = directory.path().join("cases").join(suite);
+                fs::create_dir_all(&cases)?;
+                for file in files {
+                    fs::copy(&file, cases.join(file.file_name().unwrap()))?;
+                }
+                run(command(env!("CARGO_BIN_EXE_claimlock-conformance"), ".")
+                    .args([suite, "--client", client, "--jobs", jobs, "--directory"])
+                    .arg(directory.path())
+                    .args(pipeline.then_some("--pipeline"))
+                    .args((client == "gateway").then_some("--gateway"))
+                    .arg("--")
+                    .args(driver))
+            }));
         }
     }
     tests
@@ -168,6 +181,9 @@ fn across_languages() -> Vec<Trial> {
             let test = election::survives_faults(programs("calls", &names));
             tokio::runtime::Runtime::new()?.block_on(test);
             Ok(())
+        }),
+        Trial::test("languages::generated_stubs", || {
+            run(command(PYTHON, "../tests/system/docs").args(["-m", "pytest"]))
         }),
         with_server("languages::share_http_keys", async move |server| {
             let services = programs(
@@ -269,7 +285,7 @@ fn released_programs() -> Vec<Trial> {
             rust_v3::run(&format!("http://{}", server.grpc())).await;
             Ok(())
         }),
-        with_server("compat::rust_v4", rust_steps),
+        with_server("compat::rust_v4_and_v5", rust_steps),
         with_server("compat::python_v1", async move |server| {
             script(command(PYTHON, "python"), "python_v1.py", server)
         }),
@@ -281,7 +297,7 @@ fn released_programs() -> Vec<Trial> {
     ];
     let names = ["go", "java", "python", "typescript", "gateway"].into_iter();
     let programs = names.flat_map(|name| [(name, "2"), (name, "3")]);
-    // tests/system/effects/test_released_rows.py runs the other programs of v4/.
+    // tests/system/effects/test_released_rows.py runs the other programs of v4/ and v5/.
     let others = [("operator", "3"), ("gateway", "4"), ("operator", "4")];
     for (name, version) in programs.chain(others) {
         tests.push(with_server(
@@ -298,7 +314,7 @@ fn released_programs() -> Vec<Trial> {
     tests
 }
 
-/// Runs `rust_v4` on application schema 1, and again after the upgrade to today's.
+/// Runs `rust_v4` and `rust_v5` on their release's application schema, and again after each upgrade.
 async fn rust_steps(server: &Server) -> Result<(), Failed> {
     let mut postgres = command(
         &format!("{CLIENTS}/../tests/system/effects/postgres.sh"),
@@ -314,10 +330,18 @@ async fn rust_steps(server: &Server) -> Result<(), Failed> {
     // The script has applied today's schema.
     db.batch_execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         .await?;
-    for path in ["tests/compat/v4/schema.sql", "src/application/schema.sql"] {
+    let endpoint = format!("http://{}", server.grpc());
+    for (path, has_functions) in [
+        ("tests/compat/v4/schema.sql", false),
+        ("tests/compat/v5/schema.sql", true),
+        ("src/application/schema.sql", true),
+    ] {
         db.batch_execute(&fs::read_to_string(format!("{CLIENTS}/../{path}"))?)
             .await?;
-        rust_v4::run(&format!("http://{}", server.grpc()), &mut db, path).await;
+        rust_v4::run(&endpoint, &mut db, path).await;
+        if has_functions {
+            rust_v5::run(&endpoint, url.trim(), &format!("function on {path}")).await;
+        }
     }
     // This closes its standard input, which stops it.
     postgres.wait()?;

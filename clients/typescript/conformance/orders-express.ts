@@ -8,9 +8,9 @@ import { idempotency, idempotencyErrors } from "../src/express.js";
 import { type IdempotencyOptions, mergeOptions } from "../src/http/options.js";
 import { announce, CORS, MAX_BODY, MOVED, OrderService, port, TIMEOUT } from "./orders.js";
 
-const express: typeof import("express") = createRequire(import.meta.url)(
-  process.argv.includes("--express4") ? "express4" : "express",
-);
+const express: typeof import("express") = process.argv.includes("--express4")
+  ? createRequire(import.meta.url)("express4")
+  : (await import("express")).default;
 const orders = new OrderService();
 const app = express();
 

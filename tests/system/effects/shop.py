@@ -21,9 +21,10 @@ WITH_RECEIPT = CHECKOUT + ",mail:receipt,send:returned"
 UNPROTECTED = "send:claimed,send:charge,send:recorded,insert:,send:committed"
 # CHECKOUT_ROOT selects the services of a released version.
 SOURCE = Path(os.environ.get("CHECKOUT_ROOT", ROOT))
+_SCRIPTS = "bundled" if SOURCE == ROOT else "conformance"
 SERVICES = {
     "python": [sys.executable, SOURCE / "clients/python/conformance/checkout.py"],
-    "typescript": ["node", SOURCE / "clients/typescript/dist/conformance/checkout.js"],
+    "typescript": ["node", SOURCE / f"clients/typescript/dist/{_SCRIPTS}/checkout.js"],
     "go": [SOURCE / "target/go/checkout"],
     "java": [SOURCE / "clients/java/conformance/run.sh", "Checkout"],
     "rust": [os.environ.get("RUST_CHECKOUT", ROOT / "target/debug/claimlock-rust-checkout")],
