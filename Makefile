@@ -14,6 +14,7 @@ commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=12 --ex
 needs := scripts/install-needs.sh
 workspace := --locked --workspace --all-features
 nextest := scripts/nextest.sh
+cargo-test := PROPTEST_CASES=64 $(JOBS:%=RUST_TEST_THREADS=%) scripts/test-env.sh cargo test $(workspace) --quiet
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 go := CGO_ENABLED=0 go -C tests/robustness
@@ -26,9 +27,14 @@ quick-build := --release --locked --config .config/quick-build.toml
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
 export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
 
-test-tools := build redis-server postgresql pgbouncer faketime promtool prometheus openssl curl jq ps cargo-nextest
-# If one of these cannot be installed, `test` puts it in MISSING_TOOLS and skips what needs it.
-optional-tools := node python go java valkey sqlfluff actionlint
+# `test` runs the unit tests, and the tests in tests/it whose names contain none of these. `test-rest` runs the others.
+left-for-rest := cli:: compat:: faults:: rust_client:: ledger::fault_points:: ledger::storm:: realtime_ promtool_
+service-tests := kind(lib) | (binary(it) $(left-for-rest:%=- test(%)))
+
+service-tools := build redis-server postgresql pgbouncer faketime openssl curl jq ps
+test-tools := $(service-tools) promtool prometheus cargo-nextest
+# If one of these cannot be installed, `test-rest` puts it in MISSING_TOOLS and skips what needs it.
+optional-tools := node python go java valkey sqlfluff actionlint grpcurl
 export MISSING_TOOLS :=
 skipped-without-node := the TypeScript client, the cross-language and history tests, and the proto and Go lint
 skipped-without-python := the Python client, the cross-language and checkout tests, the released gateway and CLI programs, and the checks written in Python
@@ -37,6 +43,7 @@ skipped-without-java := the Java client and the cross-language tests
 skipped-without-valkey := the smoke tests on Valkey
 skipped-without-sqlfluff := the SQL lint
 skipped-without-actionlint := the workflow lint
+skipped-without-grpcurl := the tutorial for generated stubs
 # $(call with,TOOLS,TEXT) is TEXT, unless one of the tools is missing.
 with = $(if $(filter $(1),$(MISSING_TOOLS)),,$(2))
 # $(call client-tests,TOOLCHAINS) is a nextest filter for their tests in clients/conformance/tests/clients.rs.
@@ -46,10 +53,10 @@ tests-of-python := python|fastapi|django|flask|wsgi|gateway_v|operator
 tests-of-go := go
 tests-of-java := java|spring
 tests-of-rust := rust|axum|gateway::
-skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))
+skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))$(if $(filter grpcurl,$(MISSING_TOOLS)), | test(generated_stubs))
 
 .DEFAULT_GOAL := help
-# One step at a time, because nextest owns the concurrency budget. Only `test` runs some steps in pairs.
+# One step at a time, because nextest owns the concurrency budget. Only `test-rest` runs some steps in pairs.
 in-pairs = $(MAKE) --no-print-directory --jobs=2 IN_PAIRS=1
 ifdef IN_PAIRS
 # Cargo would find Make's job server in it.
@@ -84,15 +91,27 @@ check: lint ## Format, lint, types and unit tests.
 	@$(needs) cargo-nextest
 	$(nextest) check
 
-test: ##! Everything that CI runs: lint, the server, the clients and compatibility.
+test: ##! Test the service on real Redis and PostgreSQL.
+	@$(needs) $(service-tools)
+	@scripts/dependency-cache.sh restore
+	cargo test $(workspace) --lib --test it --no-run
+	$(cargo-test) --lib
+	$(cargo-test) --test it -- $(left-for-rest:%=--skip %)
+	@echo 'The service passed its tests. Left out:'
+	@echo '  make test-rest   lint, types, the clients, the CLI, faults, timing and compatibility; `make test-ci` runs both'
+	@echo '  make test-full   stress tests, Redis Cluster, other Redis versions, upgrades, examples and packages'
+
+test-ci: test test-rest ##! Everything that CI runs: `test`, and then `test-rest`.
+
+test-rest: ## Lint, types, the clients, the CLI, faults, timing and compatibility.
 	@missing=$$($(needs) $(test-tools) rustfmt clippy cargo-deny shellcheck luacheck --optional $(optional-tools)) && \
 		$(MAKE) --no-print-directory gate MISSING_TOOLS="$$missing"
 
 test-affected: ##! Only the lint and tests for the files that differ from BASE.
 	@scripts/test-affected.sh $(BASE)
 
-unit: test-needs all-clients ##! Run the tests of any tier whose names contain TEST.
-	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
+unit: test-needs all-clients grpcurl ##! Run the tests of any tier whose names contain TEST.
+	$(nextest) default $(if $(TEST),--ignore-default-filter --filterset 'default() | test(/\bstress_|^matrix::|::cluster$$/)' $(TEST))
 
 selected-tests: test-needs
 	PROPTEST_CASES=64 $(nextest) default --filterset '$(call client-tests,$(TOOLCHAINS)) | $(FILTER)'
@@ -101,14 +120,14 @@ gate:
 	@scripts/dependency-cache.sh restore
 	+$(in-pairs) test-binaries lint deny all-clients
 	@scripts/dependency-cache.sh save
-	scripts/check-tiers.sh
-	PROPTEST_CASES=64 $(nextest) default --filterset 'not ($(skipped-tests))'
+	scripts/check-tiers.sh '$(service-tests)'
+	PROPTEST_CASES=64 $(nextest) default --filterset 'not ($(service-tests) | $(skipped-tests))'
 	$(call with,valkey,PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke)
 	$(nextest) http
 	+$(in-pairs) $(call with,go,go-tests) $(call with,java,java-tests) other-tests
 	@$(foreach tool,$(MISSING_TOOLS),echo 'SKIPPED without $(tool): $(skipped-without-$(tool))';)
 
-# Parts of `test`. Cargo runs one command at a time.
+# Parts of `test-rest`. Cargo runs one command at a time.
 test-binaries: clippy
 	cargo test $(workspace) --no-run
 
@@ -127,6 +146,9 @@ history-tests:
 
 test-needs:
 	@$(needs) $(test-tools)
+
+grpcurl:
+	@$(needs) grpcurl
 
 clients: $(call with,node,typescript-client) $(call with,python,python-client) ## Set up the TypeScript and Python clients.
 

@@ -14,9 +14,9 @@ full-dir := $(CURDIR)/target/$(PROFILE:dev=debug)
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(full-dir)/claimlock $(pytest)
 stores := test-redis-7 test-redis-8 test-valkey
 
-test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
+test-full: ## Everything that `test-ci` leaves out. Continues after a failed part, and ends with a table of results.
 	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-go test-java test-newest test-examples test-install $(stores) test-cluster test-model test-robustness \
-		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
+		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces test-cargo doc)
 
 full-binaries: test-needs
 	cargo test $(workspace) --profile $(PROFILE) --no-run
@@ -114,6 +114,10 @@ test-workspaces: ## Check that the fuzzers and benchmark baselines, which are se
 	@$(needs) build c++
 	cargo check --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
+
+test-cargo: ## Plain `cargo test`, which builds without the `faults` feature.
+	@$(needs) $(service-tools)
+	cargo test --locked
 
 test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission to mount.
 	@if unshare --mount mount -t tmpfs probe /mnt; then \

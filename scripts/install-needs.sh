@@ -6,7 +6,7 @@
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
-#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal
+#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal, grpcurl
 # It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
 # An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
 #
@@ -400,6 +400,10 @@ need_sqlfluff() { have sqlfluff || need_python; }
 setup_sqlfluff() { python_tool sqlfluff "$SQLFLUFF_VERSION"; }
 need_actionlint() { have actionlint || need_go; }
 setup_actionlint() { go_tool actionlint actionlint=1.7 github.com/rhysd/actionlint/cmd/actionlint@v1.7.12; }
+
+# Runs the commands of the tutorial for generated stubs.
+need_grpcurl() { have grpcurl || need_go; }
+setup_grpcurl() { go_tool grpcurl grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3; }
 
 # Build, test and publish a release.
 need_helm() { have helm || need_go; }

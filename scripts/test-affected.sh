@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the lint and tests for the files that have changed since this branch left BASE, including uncommitted ones.
-# It selects by path, so a change can still break a test that only `make test` runs.
+# It selects by path, so a change can still break a test that only `make test-ci` runs.
 #
 #   scripts/test-affected.sh [BASE]
 set -euo pipefail
@@ -58,13 +58,14 @@ select_tests() { # path
         src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;
         tests/it/*) rust "$(it "$(cut -d / -f 3 <<<"${1%.rs}")")" ;;
         README.md | docs/problems.md) before+=(clients) filters+=('test(/^python::test_(readme|http_rules)|^typescript::web_docs/)') ;;
+        *generated[-_]stubs* | docs/grpc.md) before+=(python-lint clients grpcurl) filters+=('test(generated_stubs)') ;;
         docs/getting-started/* | docs/guides/queue-consumers.md) before+=(clients) filters+=('test(python::checkout_manual)') ;;
         docs/*) filters+=('kind(lib)' "$(it 'docs|cli::doctor|ledger::(backups|own_transaction_docs)|server::(redis_acl|tls)')") ;;
         *.md) ;;
         tests/robustness/*) before+=(go-lint test-needs test-binaries) after+=(history-tests) ;;
         tests/compat/* | tests/macros/*) return 1 ;;
         .github/*) before+=(script-lint) ;;
-        # `make test` only lints most of these. Their tests are parts of `make test-full`.
+        # `make test-ci` only lints most of these. Their tests are parts of `make test-full`.
         benches/* | deploy/* | examples/* | fuzz/* | tests/*) before+=(lint) filters+=('kind(lib)' "$(it docs)") after+=(other-tests) ;;
         *) return 1 ;;
     esac
@@ -78,7 +79,7 @@ fi
 for path in "${paths[@]}"; do
     if ! select_tests "$path"; then
         echo "$path can affect any test, so all of them run"
-        exec make --no-print-directory test
+        exec make --no-print-directory test-ci
     fi
 done
 

@@ -5,6 +5,6 @@ permissions: {contents: read}
 jobs:
   test:
     uses: ./.github/workflows/make.yml
-    with: {arguments: test}
+    with: {arguments: test-ci}
   images:
     uses: ./.github/workflows/images.yml

@@ -8,6 +8,7 @@ mod connecting;
 mod connections;
 mod failover;
 mod fast_paths;
+#[cfg(feature = "faults")]
 mod fault_points;
 mod group_commit;
 mod health;
@@ -27,5 +28,6 @@ mod replaced;
 mod shared_redis;
 mod sql_functions;
 mod standby;
+#[cfg(feature = "faults")]
 mod storm;
 mod sweep;

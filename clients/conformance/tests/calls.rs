@@ -113,6 +113,7 @@ fn invalid_output_fails() {
 }
 
 #[test]
+#[ignore = "make test-stress"]
 fn stress_failed_start_fails() {
     for (driver, message) in [
         (&["cat"][..], "expected either ok or error"),
@@ -126,6 +127,7 @@ fn stress_failed_start_fails() {
 }
 
 #[test]
+#[ignore = "make test-stress"]
 fn stress_constant_driver_passes_nothing() {
     let yes = r#"while read -r line; do id=${line#*\"id\":}; echo "{\"id\":${id%%[,\}]*},\"ok\":{\"outcome\":\"claimed\",\"token\":\"t\",\"fencingToken\":\"1\",\"attempt\":1,\"takenOver\":false,\"alreadyHeld\":false,\"checkpoint\":\"\"}}"; done"#;
     let output = run_in(None, &["--case", "token"], &["sh", "-c", yes]);

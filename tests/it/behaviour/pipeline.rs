@@ -59,6 +59,7 @@ async fn start_program(f: &Fixture, flags: &[&str]) -> Program {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_ten_thousand_calls() {
     let f = Fixture::start(Backend::Redis).await;
     let pipe = open(&f).await;
@@ -69,6 +70,7 @@ async fn stress_ten_thousand_calls() {
 
 /// One script that returned them all would block Redis.
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_large_replays_are_not_batched() {
     let f = Fixture::start(Backend::Redis).await;
     let pipe = open(&f).await;

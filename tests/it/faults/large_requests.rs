@@ -120,6 +120,7 @@ async fn burst_stays_within_the_memory_bound() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-stress"]
 async fn stress_bursts_on_other_transports() {
     burst(Backend::Ledger, Transport::Json).await;
     for transport in [

@@ -204,6 +204,7 @@ async fn continuation_flood() {
 
 /// Health checks need no credential.
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_failing_health_checks_are_throttled() {
     let logs = Logs::capture();
     let f = Fixture::start(Backend::Redis).await;
@@ -236,6 +237,7 @@ async fn p99(f: &Fixture, prefix: &str) -> Duration {
 
 /// `benches/hostile/run.sh` measures this precisely.
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_latency_with_half_open_connections() {
     let f = Fixture::start(Backend::Redis).await;
     let before = p99(&f, "before").await;
@@ -246,6 +248,7 @@ async fn stress_latency_with_half_open_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-stress"]
 async fn stress_rapid_reset_is_throttled() {
     const PEERS: usize = 8;
     let f = Fixture::start(Backend::Redis).await;

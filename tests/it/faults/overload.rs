@@ -32,6 +32,7 @@ async fn slow_down(redis: &RedisServer, period: Duration) -> ! {
 }
 
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_sheds_only_new_requests_without_wait() {
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &["--store-timeout", "5s"]).await;
@@ -129,6 +130,7 @@ fn is_shed_on_arrival<T>(result: Result<T, Status>) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_sheds_only_new_stub_calls_on_arrival() {
     let redis = RedisServer::start().await;
     let program = Program::ready(&redis.url(), &[]).await;

@@ -199,6 +199,7 @@ async fn half_open_connections_are_replaced() {
 
 /// Reconnecting after every late reply would keep an overloaded Redis from recovering.
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_brief_stall_keeps_connections() {
     let stores = stores().await;
     let bursts = Bursts::at(&stores, &stores.redis.url(), SECOND / 5).await;

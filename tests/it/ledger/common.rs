@@ -182,9 +182,7 @@ pub async fn within<T>(timeout: Duration, call: impl Future<Output = T>) -> T {
 }
 
 /// The environment that activates fault points; see src/faults.rs.
+#[cfg(feature = "faults")]
 pub fn faults(points: &str) -> [(&'static str, String); 1] {
-    if cfg!(not(feature = "faults")) {
-        panic!("fault points need --all-features");
-    }
     [("TEST_FAULTS", points.to_owned())]
 }

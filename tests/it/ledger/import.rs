@@ -109,6 +109,7 @@ async fn work_done_with_ledger_disabled_is_kept() {
 }
 
 /// A new instance is ready before it has read that the import finished.
+#[cfg(feature = "faults")]
 #[tokio::test]
 async fn early_calls_stop_waiting_for_redis() {
     let mut f = start_restartable().await;

@@ -200,21 +200,25 @@ async fn quorum_scripts() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_claim_scripts() {
     compare("claim", assemble, general_path, 8).await;
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_cache_scripts() {
     compare("cache", assemble, general_path, 12).await;
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_lock_scripts() {
     compare("lock", assemble, general_path, 12).await;
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_quorum_scripts() {
     compare("quorum", assemble, general_path, 8).await;
 }

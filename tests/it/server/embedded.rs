@@ -237,6 +237,7 @@ async fn manual_server_is_adopted() {
 
 /// Loading takes longer than the time limit for an unresponsive server.
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_loading_server_is_adopted() {
     let dir = DataDir::new();
     let embedded = dir.start().await;

@@ -2,7 +2,7 @@
 
 use crate::support::calls::{Clients, force_release, resolve_claim};
 use crate::support::canaries::{self, canary_claim, send_canaries};
-use crate::support::logs::Logs;
+use crate::support::logs::{Logs, passed_in_new_process};
 use crate::support::metrics::Scrape;
 use crate::support::program::Program;
 use crate::support::raw::{Raw, Sent, framed, framed_message};
@@ -106,6 +106,9 @@ async fn uncertain_claim_without_a_trace() {
 
 #[tokio::test]
 async fn one_line_per_error_from_any_layer() {
+    if passed_in_new_process() {
+        return;
+    }
     let f = Fixture::start(Backend::Redis).await;
     let (raw, logs) = (Raw::to(&f.service).await, Logs::capture());
     let mut invalid = claim("", "a");
@@ -139,6 +142,9 @@ async fn one_line_per_error_from_any_layer() {
 
 #[tokio::test]
 async fn store_timeout_has_a_cause() {
+    if passed_in_new_process() {
+        return;
+    }
     let f = Fixture::with(Backend::Redis, store_timeout(Duration::from_millis(200))).await;
     f.redis.stop_process();
     let logs = Logs::capture();
@@ -165,6 +171,9 @@ async fn internal_error_has_id_and_trace() {
 
 #[tokio::test]
 async fn drained_stream_has_a_reason() {
+    if passed_in_new_process() {
+        return;
+    }
     let (f, logs) = (Fixture::start(Backend::Redis).await, Logs::capture());
     let mut health = HealthClient::new(f.service.channel().await);
     let watch = health.watch(HealthCheckRequest::default()).await;

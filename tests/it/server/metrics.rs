@@ -274,8 +274,8 @@ async fn process_and_commit_are_reported() {
     server.wait_for_log(commit).await;
 }
 
-/// `make test` installs promtool, with `scripts/install-needs.sh promtool`.
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn promtool_accepts_the_metrics() {
     let f = Fixture::start(Backend::Redis).await;
     f.call(claim("k", "a")).await.claimed();

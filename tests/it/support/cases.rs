@@ -5,7 +5,8 @@ macro_rules! cases {
     ($test:ident: $($case:ident($($argument:expr),*)),+ $(,)?) => {
         mod $test {
             use super::*;
-            $(#[tokio::test]
+            $(#[claimlock_test_macros::ignore_by_name]
+            #[tokio::test]
             async fn $case() {
                 $test($($argument),*).await;
             })+

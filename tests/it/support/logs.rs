@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use std::io::{self, Write};
+use std::process::Command;
 use std::sync::{Arc, LazyLock, Mutex};
 use tracing::Dispatch;
 use tracing::subscriber::DefaultGuard;
@@ -40,6 +41,22 @@ pub fn show_on_failure() {
         .with_test_writer();
     // Fails if an earlier server has set it.
     let _ = tracing::subscriber::set_global_default(subscriber.finish());
+}
+
+/// Runs the calling test in a new process, unless it already has its own. Returns whether it did, and so the test has passed.
+///
+/// The lines about timeouts and unavailability have a limit for each process, which the other tests of `cargo test` use up.
+pub fn passed_in_new_process() -> bool {
+    const ISOLATED: &str = "NEXTEST_EXECUTION_MODE";
+    if std::env::var_os(ISOLATED).is_some() {
+        return false;
+    }
+    let mut test = Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", std::thread::current().name().unwrap()]);
+    let output = test.env(ISOLATED, "process-per-test").output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("test result: ok. 1 passed;"), "{report}");
+    true
 }
 
 impl Drop for Logs {

@@ -19,7 +19,6 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
-use tokio::sync::OnceCell;
 use tokio_postgres::{Client, NoTls};
 
 const SUPERUSER: &str = "postgres";
@@ -53,12 +52,6 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// The pooled server that this process holds: one test under nextest, all tests under `cargo test`. Do not change its settings.
-    pub async fn shared() -> &'static Self {
-        static SHARED: OnceCell<Postgres> = OnceCell::const_new();
-        SHARED.get_or_init(|| Self::pooled(false)).await
-    }
-
     /// Starts a private server.
     pub async fn start() -> Self {
         Self::with(PostgresOptions::default()).await

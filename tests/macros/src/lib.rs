@@ -1,4 +1,4 @@
-//! The `#[behaviour]` attribute of `tests/it`.
+//! The attributes of `tests/it`.
 
 use proc_macro::{Delimiter, TokenStream, TokenTree};
 
@@ -49,7 +49,11 @@ pub fn behaviour(arguments: TokenStream, function: TokenStream) -> TokenStream {
     };
     let tests = backends.iter().map(|backend| {
         let test = backend.to_lowercase();
-        format!("#[test] fn {test}() {{ run(crate::support::Backend::{backend}) }}")
+        let ignore = match (ignore_attribute(&name), *backend) {
+            ("", "Cluster") => r#"#[ignore = "make test-cluster"]"#,
+            (attribute, _) => attribute,
+        };
+        format!("#[test] {ignore} fn {test}() {{ run(crate::support::Backend::{backend}) }}")
     });
     let module = format!(
         "mod {name} {{
@@ -63,6 +67,23 @@ pub fn behaviour(arguments: TokenStream, function: TokenStream) -> TokenStream {
     );
     let module = module.parse().expect("the template is valid");
     [function, module].into_iter().collect()
+}
+
+/// Adds `#[ignore]` to a generated test if its name says that it must run alone.
+#[proc_macro_attribute]
+pub fn ignore_by_name(_: TokenStream, function: TokenStream) -> TokenStream {
+    let (name, _) = signature(function.clone()).expect("expected a function");
+    let attribute = ignore_attribute(&name).parse();
+    TokenStream::from_iter([attribute.expect("the attribute is valid"), function])
+}
+
+/// Only nextest can run a test alone, so `cargo test` leaves these out.
+fn ignore_attribute(name: &str) -> &'static str {
+    match name.split_once('_') {
+        Some(("stress", _)) => r#"#[ignore = "make test-stress"]"#,
+        Some(("realtime", _)) => r#"#[ignore = "make test-rest"]"#,
+        _ => "",
+    }
 }
 
 /// A function's name and parameter list.

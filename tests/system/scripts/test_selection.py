@@ -1,4 +1,4 @@
-"""Checks what `make lint` finds, what `make test-affected` selects, and what `make test` skips without a tool."""
+"""Checks what `make lint` finds, what `make test-affected` selects, and what `make test-rest` skips without a tool."""
 
 import os
 import shutil
@@ -22,7 +22,8 @@ def shell(command, directory):
         ("src/ledger.rs", "test(ledger)", "quorum"),
         ("tests/it/cli/doctor.rs", "^(cli)::", "server"),
         ("README.md", "^(docs)::", "clippy"),
-        ("proto/new.proto", "--no-print-directory test\n", "FILTER"),
+        ("examples/generated-stubs/client.py", "test(generated_stubs)", "clippy"),
+        ("proto/new.proto", "--no-print-directory test-ci\n", "FILTER"),
     ],
 )
 def test_affected(tmp_path, state, path, selected, left_out):
@@ -49,6 +50,12 @@ def test_gate_skips_only_missing_tool(tool):
     plan = shell(f"make --dry-run --always-make gate MISSING_TOOLS={tool}", ROOT)
     assert [name for name, command in COMMANDS.items() if command not in plan] == [tool]
     assert f"SKIPPED without {tool}" in plan.splitlines()[-1]
+
+
+def test_service_tests_need_no_other_toolchain():
+    plan = shell("make --dry-run --always-make test", ROOT)
+    assert "cargo test" in plan
+    assert [word for word in [*COMMANDS.values(), "nextest", "clippy", "lint.sh"] if word in plan] == []
 
 
 @pytest.mark.parametrize(("language", "extension"), [("python", "py"), ("scripts", "sh")])

@@ -49,6 +49,7 @@ async fn renewals_are_batched(f: &mut Fixture) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_client_that_does_not_read() {
     const REQUESTS: i64 = 100_000;
     let f = Fixture::start(Backend::Redis).await;
@@ -74,6 +75,7 @@ async fn stress_client_that_does_not_read() {
 
 /// Many small unread DATA frames must not be mistaken for an attack.
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_one_frame_per_request() {
     let f = Fixture::with(Backend::Redis, store_timeout(LONG)).await;
     let frame = framed_message(&keep(&hold_lock(&f, "r").await));

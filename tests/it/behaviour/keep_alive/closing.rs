@@ -186,6 +186,7 @@ async fn close_after_the_original_lease(f: &mut Fixture) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_thousands_of_leases() {
     let f = Fixture::start(Backend::Redis).await;
     let names: Vec<_> = (0..5000).map(|n| format!("r{n}")).collect();

@@ -1,7 +1,7 @@
 //! The logs and metrics of streams.
 
 use super::*;
-use crate::support::logs::Logs;
+use crate::support::logs::{Logs, passed_in_new_process};
 use serde_json::{Value, json};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -20,6 +20,9 @@ fn refusals(logs: &Logs) -> Vec<Value> {
 
 #[tokio::test]
 async fn one_log_line_per_loss_or_error() {
+    if passed_in_new_process() {
+        return;
+    }
     let f = Fixture::start(Backend::Redis).await;
     let server = f.serve(store_timeout(Duration::from_millis(500))).await;
     let lease = hold_lock(&f, "r").await;

@@ -62,11 +62,13 @@ async fn terminate(clients: usize, grace: Duration) {
 }
 
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_sigterm() {
     terminate(8, Duration::from_secs(1)).await;
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_sigterm() {
     terminate(100, Duration::from_secs(5)).await;
 }

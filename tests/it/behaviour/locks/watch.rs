@@ -58,6 +58,7 @@ async fn watchers_share_one_poller() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_watched_resources_are_limited() {
     let f = Fixture::start(Backend::Redis).await;
     let clients = join_all((0..11).map(|_| f.service.coordination())).await;

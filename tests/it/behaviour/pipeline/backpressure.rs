@@ -76,6 +76,7 @@ async fn stream_counts_until_fully_read() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_call_limit() {
     const CALLS: usize = 40_000;
     const LIMIT: usize = 10_000;
@@ -92,6 +93,7 @@ async fn stress_call_limit() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_memory_limit() {
     const CALLS: usize = 250;
     let f = Fixture::start(Backend::Redis).await;
@@ -116,6 +118,7 @@ async fn stress_memory_limit() {
 
 /// Any claim may turn out to be a large replay, however small the earlier responses were.
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_claims_reserve_response_memory() {
     let f = Fixture::start(Backend::Redis).await;
     let link = Proxy::start(Upstream::Unix(f.redis.socket_path()));
@@ -142,6 +145,7 @@ async fn stress_claims_reserve_response_memory() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_waiters_fetch_a_large_response_gradually() {
     let f = Fixture::start(Backend::Redis).await;
     let program = start_program(&f, &[]).await;

@@ -169,6 +169,7 @@ async fn disconnect_removes_waiters(f: &mut Fixture) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_full_stream_accepts_cancel_and_release() {
     const FULL: usize = 10_000;
     let f = Fixture::start(Backend::Redis).await;

@@ -35,6 +35,7 @@ async fn only_calls_in_flight_finish(f: &mut Fixture) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_full_streams_do_not_delay_exit() {
     const UNREAD: usize = 3000;
     const WAITERS: usize = 1000;

@@ -147,6 +147,7 @@ async fn progress_on_a_tty() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_waiters() {
     let (f, sh) = setup().await;
     let line = "bench wait --locks 7 --waiters 40 --duration 6s -o json";
@@ -176,6 +177,7 @@ async fn wait_for_load(grpc: SocketAddr, name: &str) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_server_crash_is_reported() {
     let stores = crate::support::Stores::start(Backend::Redis).await;
     let mut server = Program::ready(&stores.redis.url(), &[]).await;

@@ -30,6 +30,7 @@ enum Fault {
 }
 
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_no_overlap_with_next_holder() {
     // With an hour's grace, only the lease can stop the job in time.
     let cases = [

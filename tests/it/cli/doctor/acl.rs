@@ -12,6 +12,7 @@ async fn with_user(rules: &str) -> (RedisServer, String) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_advice_grants_missing_permission() {
     let (_f, sh) = setup().await;
     for (rules, missing) in [

@@ -188,6 +188,7 @@ async fn rejected_writes() {
 }
 
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_clock_skew_and_jumps() {
     let mut movable = options(&[]);
     movable.movable_clock = true;

@@ -126,6 +126,7 @@ async fn cost_with_holders(count: usize) -> Vec<Commands> {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_independent_of_holders() {
     assert_eq!(cost_with_holders(10_000).await, cost_with_holders(20).await);
 }
@@ -171,6 +172,7 @@ async fn cost_with_waiters(count: usize) -> (Vec<Commands>, u64) {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_independent_of_waiters() {
     let (few, dropping_few) = cost_with_waiters(20).await;
     let (many, dropping_many) = cost_with_waiters(10_000).await;
@@ -180,6 +182,7 @@ async fn stress_independent_of_waiters() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_heartbeat_is_linear() {
     let mut lock = LockScripts::start().await;
     lock.acquire(&request("holder")).await;
@@ -198,6 +201,7 @@ async fn stress_heartbeat_is_linear() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_dead_crowd_delays_once() {
     let mut lock = LockScripts::start().await;
     lock.acquire(&request("holder")).await;
@@ -217,6 +221,7 @@ async fn stress_dead_crowd_delays_once() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_mass_expiry_in_steps() {
     let mut lock = LockScripts::start().await;
     let like = request("gone").shared(10_000);
@@ -254,6 +259,7 @@ async fn stress_mass_expiry_in_steps() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_forced_release_in_steps() {
     let mut lock = LockScripts::start().await;
     let holders = lock

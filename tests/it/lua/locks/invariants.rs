@@ -36,6 +36,7 @@ async fn random_walks() {
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_random_walks() {
     walks(20).await;
 }

@@ -24,6 +24,7 @@ async fn assert_all_in_time(clients: &Clients) {
 }
 
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_redis_paused_or_down() {
     let mut f = Fixture::start(Backend::Redis).await;
     let clients = Clients::of(&f.service).await;
@@ -38,6 +39,7 @@ async fn realtime_redis_paused_or_down() {
 }
 
 #[tokio::test]
+#[ignore = "make test-rest"]
 async fn realtime_network_black_hole() {
     let stores = Stores::start(Backend::Redis).await;
     let link = Proxy::start(Upstream::Unix(stores.redis.socket_path()));

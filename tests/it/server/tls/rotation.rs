@@ -128,6 +128,7 @@ async fn wait_for_acceptance(address: SocketAddr, ca: &Path, identity: &Path, is
 }
 
 #[tokio::test]
+#[ignore = "make test-stress"]
 async fn stress_rotation_under_load() {
     let (old, new) = (certificates(), certificates());
     let (old, new) = (old.path(), new.path());

@@ -1,13 +1,31 @@
-//! Servers that outlive a test process, so that the next test of the run need not start one.
+//! Servers that outlive a test, so that the next test of the run need not start one.
 //!
 //! Each has a file with its address. A test holds an exclusive lock on that file while it uses the server.
 
 use super::{Postgres, PostgresOptions, TEMPLATE, migrate};
+use std::cell::Cell;
 use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use tokio::sync::OnceCell;
+
+// Each test has its own thread.
+thread_local! {
+    static SHARED: &'static OnceCell<Postgres> = Box::leak(Box::default());
+    static SHARED_LOCK: Cell<Option<File>> = const { Cell::new(None) };
+}
 
 impl Postgres {
+    /// The pooled server that this test holds until it ends. Do not change its settings.
+    pub async fn shared() -> &'static Self {
+        let take = async || {
+            let mut server = Self::pooled(false).await;
+            SHARED_LOCK.set(server.pool_lock.take());
+            server
+        };
+        SHARED.with(|cell| *cell).get_or_init(take).await
+    }
+
     /// An idle server of this run, or a new one. Do not stop it or change its settings.
     pub async fn pooled(movable_clock: bool) -> Self {
         let options = PostgresOptions {
