@@ -64,9 +64,11 @@ def with_fastapi(layers, shop, options, request):
     """``layers`` are listed from the outside in."""
     app, timeout = fastapi.FastAPI(), fastapi.Response(status_code=504)
 
-    async def cancelling(app, *connection):
-        if response := await shop.timed_async(app(*connection), timeout):
-            await response(*connection)
+    async def cancelling(app, scope, *channels):
+        if scope["type"] == "lifespan":
+            await app(scope, *channels)
+        elif response := await shop.timed_async(app(scope, *channels), timeout):
+            await response(scope, *channels)
 
     async def charge():
         return await asyncio.to_thread(shop.charge)
