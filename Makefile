@@ -28,8 +28,8 @@ export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
 export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
 
 # `test` runs the unit tests, and the tests in tests/it whose names contain none of these. `test-rest` runs the others.
-left-for-rest := cli:: compat:: faults:: rust_client:: ledger::fault_points:: ledger::storm:: realtime_ promtool_
-service-tests := kind(lib) | (binary(it) $(left-for-rest:%=- test(%)))
+left-for-rest := cli:: compat:: faults:: rust_client:: ledger::fault_points:: ledger::storm:: ::cluster realtime_ promtool_
+service-tests := kind(lib) | (binary(it) $(foreach name,$(left-for-rest),- test($(name))))
 
 service-tools := build redis-server postgresql pgbouncer faketime openssl curl jq ps
 test-tools := $(service-tools) promtool prometheus cargo-nextest

@@ -41,8 +41,8 @@ async def main(client):
     async def outbox(steps: AsyncSteps, number):
         async with pool.acquire() as tx, tx.transaction():
             await steps.once(tx, "order", lambda tx: tx.fetchval("SELECT 1"))
-        echo = lambda _: asyncio.sleep(0, number)
-        return await steps.call_once(pool, "mail", run=echo, recover=echo)
+        send, find = lambda _: asyncio.sleep(0, number), lambda _: asyncio.sleep(0, number)
+        return await steps.call_once(pool, "mail", run=send, recover=find)
 
     function = Resumable("outbox", outbox)
     async with asyncpg.create_pool(URL, min_size=1) as pool:
