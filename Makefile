@@ -122,9 +122,7 @@ gate:
 	@scripts/dependency-cache.sh save
 	scripts/check-tiers.sh '$(service-tests)'
 	PROPTEST_CASES=64 $(nextest) default --filterset 'not ($(service-tests) | $(skipped-tests))'
-	$(call with,valkey,PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke)
-	$(nextest) http
-	+$(in-pairs) $(call with,go,go-tests) $(call with,java,java-tests) other-tests
+	+$(in-pairs) $(call with,java,java-tests) $(call with,go,go-tests) other-tests variant-tests
 	@$(foreach tool,$(MISSING_TOOLS),echo 'SKIPPED without $(tool): $(skipped-without-$(tool))';)
 
 # Parts of `test-rest`. Cargo runs one command at a time.
@@ -134,6 +132,10 @@ test-binaries: clippy
 other-tests:
 	cargo test $(workspace) --doc
 	$(call with,python,$(pytest) --quiet tests/system/deploy/test_context.py tests/system/scripts)
+
+variant-tests: other-tests
+	$(call with,valkey,PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke)
+	$(nextest) http
 
 java-tests:
 	$(on-debug-binary) $(mvn) test
