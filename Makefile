@@ -34,7 +34,7 @@ service-tests := kind(lib) | (binary(it) $(foreach name,$(left-for-rest),- test(
 service-tools := build redis-server postgresql pgbouncer faketime openssl curl jq ps
 test-tools := $(service-tools) promtool prometheus cargo-nextest
 # If one of these cannot be installed, `test-rest` puts it in MISSING_TOOLS and skips what needs it.
-optional-tools := node python go java valkey sqlfluff actionlint grpcurl
+optional-tools := node python go java valkey sqlfluff actionlint grpcurl plpgsql-check
 export MISSING_TOOLS :=
 skipped-without-node := the TypeScript client, the cross-language and history tests, and the proto and Go lint
 skipped-without-python := the Python client, the cross-language and checkout tests, the released gateway and CLI programs, and the checks written in Python
@@ -44,6 +44,7 @@ skipped-without-valkey := the smoke tests on Valkey
 skipped-without-sqlfluff := the SQL lint
 skipped-without-actionlint := the workflow lint
 skipped-without-grpcurl := the tutorial for generated stubs
+skipped-without-plpgsql-check := the check of the SQL function bodies
 # $(call with,TOOLS,TEXT) is TEXT, unless one of the tools is missing.
 with = $(if $(filter $(1),$(MISSING_TOOLS)),,$(2))
 # $(call client-tests,TOOLCHAINS) is a nextest filter for their tests in clients/conformance/tests/clients.rs.
@@ -53,7 +54,7 @@ tests-of-python := python|fastapi|django|flask|wsgi|gateway_v|operator
 tests-of-go := go
 tests-of-java := java|spring
 tests-of-rust := rust|axum|gateway::
-skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))$(if $(filter grpcurl,$(MISSING_TOOLS)), | test(generated_stubs))
+skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))$(if $(filter grpcurl,$(MISSING_TOOLS)), | test(generated_stubs))$(if $(filter plpgsql-check,$(MISSING_TOOLS)), | test(function_bodies))
 
 .DEFAULT_GOAL := help
 # One step at a time, because nextest owns the concurrency budget. Only `test-rest` runs some steps in pairs.
@@ -110,7 +111,7 @@ test-rest: ## Lint, types, the clients, the CLI, faults, timing and compatibilit
 test-affected: ##! Only the lint and tests for the files that differ from BASE.
 	@scripts/test-affected.sh $(BASE)
 
-unit: test-needs all-clients grpcurl ##! Run the tests of any tier whose names contain TEST.
+unit: test-needs all-clients other-needs ##! Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter --filterset 'default() | test(/\bstress_|^matrix::|::cluster$$/)' $(TEST))
 
 selected-tests: test-needs
@@ -149,8 +150,8 @@ history-tests:
 test-needs:
 	@$(needs) $(test-tools)
 
-grpcurl:
-	@$(needs) grpcurl
+other-needs:
+	@$(needs) grpcurl plpgsql-check
 
 clients: $(call with,node,typescript-client) $(call with,python,python-client) ## Set up the TypeScript and Python clients.
 

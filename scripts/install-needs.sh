@@ -6,7 +6,8 @@
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
-#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal, grpcurl
+#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal, grpcurl,
+#   plpgsql-check
 # It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
 # An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
 #
@@ -155,6 +156,17 @@ need_postgresql() {
     have postgres && have initdb && have psql && return
     packages+=(postgresql)
 }
+
+# Checks the function bodies of the application schema. It is built for one major version, so it follows PostgreSQL's installation.
+have_plpgsql_check() { compgen -G '/usr/share/postgresql/*/extension/plpgsql_check.control' >/dev/null; }
+
+need_plpgsql-check() {
+    local directory
+    directory=$(compgen -G '/usr/lib/postgresql/*' | tail -n 1) || return 0
+    have_plpgsql_check || packages+=("postgresql-${directory##*/}-plpgsql-check")
+}
+
+setup_plpgsql-check() { have_plpgsql_check || fail "plpgsql_check needs Debian's PostgreSQL"; }
 
 # The tests run one of their own; the service that Debian's package starts is not wanted.
 need_pgbouncer() {

@@ -35,7 +35,7 @@ select_tests() { # path
     # The first match applies.
     case $1 in
         */Cargo.toml | tests/it/main.rs | tests/it/support* | src/lib.rs) return 1 ;;
-        src/application/schema.sql | tests/system/effects/postgres.sh) return 1 ;;
+        src/application/schema* | tests/system/effects/postgres.sh) return 1 ;;
         clients/typescript/*) before+=(typescript-lint) toolchains+=(node) ;;
         clients/python/*) before+=(python-lint) toolchains+=(python) ;;
         clients/go/*) before+=(go-lint go-client) toolchains+=(go) after+=(test-go) ;;
@@ -52,13 +52,13 @@ select_tests() { # path
         src/coordinator* | src/domain* | src/admission.rs) rust "$(it 'behaviour|model|compat|faults::(rollback|overload|redis_outages)')" ;;
         src/rpc* | src/access*) rust "$behaviour_on_redis | $(it 'server|rust_client|faults::(rollback|overload|large_requests|malicious_clients)')" ;;
         src/gateway* | src/cli/server/gateway.rs) before+=(python-client) && rust 'binary(gateway) | test(gateway)' ;;
-        tests/system/effects/* | tests/system/support.py) before+=(python-lint all-clients) filters+=('test(/::checkout_/)') ;;
+        tests/system/effects/* | tests/system/support.py) before+=(python-lint all-clients other-needs) filters+=('test(/::checkout_/)') ;;
         src/cli* | src/main.rs) rust "$(it 'cli|docs')" ;;
         src/compat*) toolchains+=(rust) && rust "$(it 'compat|server|cli::settings')" ;;
         src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;
         tests/it/*) rust "$(it "$(cut -d / -f 3 <<<"${1%.rs}")")" ;;
         README.md | docs/problems.md) before+=(clients) filters+=('test(/^python::test_(readme|http_rules)|^typescript::web_docs/)') ;;
-        *generated[-_]stubs* | docs/grpc.md) before+=(python-lint clients grpcurl) filters+=('test(generated_stubs)') ;;
+        *generated[-_]stubs* | docs/grpc.md) before+=(python-lint clients other-needs) filters+=('test(generated_stubs)') ;;
         docs/getting-started/* | docs/guides/queue-consumers.md) before+=(clients) filters+=('test(python::checkout_manual)') ;;
         docs/*) filters+=('kind(lib)' "$(it 'docs|cli::doctor|ledger::(backups|own_transaction_docs)|server::(redis_acl|tls)')") ;;
         *.md) ;;

@@ -7,6 +7,7 @@ mod change;
 mod database;
 mod history;
 mod query;
+pub(crate) mod schema;
 pub(crate) mod setup;
 
 pub(crate) use backlog::monitor;
@@ -14,9 +15,6 @@ pub(crate) use change::{Action, Change, Outcome, Request};
 pub(crate) use database::{Database, Error};
 pub(crate) use history::{Entry, Found, History, State};
 pub(crate) use query::Example;
-
-/// The SQL functions and tables that the clients use. The server never runs it.
-pub(crate) const SCHEMA: &[u8] = include_bytes!("application/schema.sql");
 
 pub(crate) const SCHEMA_1_LIMITS: &str = "the database has application schema 1, and resumable \
     functions and changes to steps need version 2; apply the output of claimlock schema";

@@ -12,6 +12,6 @@ pub(crate) fn script(variables: &[(String, String)]) -> String {
         format!("\\set {name} '{value}'\n")
     });
     include_str!("setup.psql")
-        .replace("-- SCHEMA\n", &String::from_utf8_lossy(super::SCHEMA))
+        .replace("-- SCHEMA\n", &super::schema::script())
         .replacen("-- VARIABLES\n", &String::from_iter(lines), 1)
 }

@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 copy=target/newest/java
 rm -rf "$copy"
 mkdir -p "$copy"
-tar -c --exclude target proto clients/java scripts/reserve-port.sh tests/system/effects/postgres.sh src/application/schema.sql tests/compat/v4/schema.sql | tar -xC "$copy"
+tar -c --exclude target proto clients/java scripts/reserve-port.sh tests/system/effects/postgres.sh tests/compat/v4/schema.sql | tar -xC "$copy"
 cd "$copy/clients/java"
 export MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC'
 

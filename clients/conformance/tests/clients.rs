@@ -218,6 +218,7 @@ fn checkout() -> Vec<Trial> {
     let mut tests = vec![
         pytest("python", "schema", ""),
         pytest("python", "resumable_schema", ""),
+        pytest("python", "function_bodies", ""),
         pytest("python", "upgrade", ""),
         pytest("python", "rolling_deployment", ""),
         pytest("python", "hosting", ""),
@@ -331,16 +332,19 @@ async fn rust_steps(server: &Server) -> Result<(), Failed> {
     db.batch_execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         .await?;
     let endpoint = format!("http://{}", server.grpc());
-    for (path, has_functions) in [
-        ("tests/compat/v4/schema.sql", false),
-        ("tests/compat/v5/schema.sql", true),
-        ("src/application/schema.sql", true),
+    let released = |version| fs::read(format!("{COMPAT}/{version}/schema.sql"));
+    let current = Command::new(sibling_binary("claimlock")?)
+        .arg("schema")
+        .output()?;
+    for (name, schema, has_functions) in [
+        ("v4", released("v4")?, false),
+        ("v5", released("v5")?, true),
+        ("current", current.stdout, true),
     ] {
-        db.batch_execute(&fs::read_to_string(format!("{CLIENTS}/../{path}"))?)
-            .await?;
-        rust_v4::run(&endpoint, &mut db, path).await;
+        db.batch_execute(&String::from_utf8(schema)?).await?;
+        rust_v4::run(&endpoint, &mut db, name).await;
         if has_functions {
-            rust_v5::run(&endpoint, url.trim(), &format!("function on {path}")).await;
+            rust_v5::run(&endpoint, url.trim(), &format!("function on {name}")).await;
         }
     }
     // This closes its standard input, which stops it.

@@ -47,6 +47,7 @@ impl Fixture {
             client: Client::connect_lazily(server.endpoint()).unwrap(),
             url: String::new(),
             postgres: Command::new(script)
+                .env("CLAIMLOCK_BIN", sibling_binary("claimlock").unwrap())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()

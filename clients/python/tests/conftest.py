@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from claimlock import Claimlock
+from claimlock.testing import find_binary
 
 from .shared.harness import until
 
@@ -41,6 +42,12 @@ def postgres() -> Iterator[str]:
         url = server.stdout.readline().strip()
         assert url, "PostgreSQL did not start"
         yield url
+
+
+@pytest.fixture(scope="session")
+def schema() -> str:
+    """The application schema."""
+    return subprocess.check_output([find_binary(), "schema"], text=True)
 
 
 @contextlib.contextmanager

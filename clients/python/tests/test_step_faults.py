@@ -413,8 +413,7 @@ class AsyncTenantPool(AsyncConnectionPool):
 
 
 @pytest.mark.parametrize("kind", [kind for kind in POOLS if "asyncpg" not in kind])
-async def test_pool_that_prepares_a_transaction(shop, postgres, db, kind):
-    schema = (Path(__file__).parents[3] / "src/application/schema.sql").read_text()
+async def test_pool_that_prepares_a_transaction(shop, postgres, db, schema, kind):
     db.execute(f"CREATE SCHEMA IF NOT EXISTS tenant; {SET_TENANT}; {schema}")
     async with opened(kind, postgres) as (pool, *_):
         if "psycopg" in kind:

@@ -32,7 +32,6 @@ from claimlock import NOT_FOUND, CallPending, NoEffect, Request, UsageError
 
 from .shared.harness import free_port
 
-SCHEMA = (Path(__file__).parents[3] / "src/application/schema.sql").read_text()
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     for section in re.split(r"\n###? ", (Path(__file__).parents[1] / "docs/steps.md").read_text())
@@ -246,13 +245,13 @@ def test_retry_wrapper(claimlock_client, calls, name, around):
 
 
 @pytest.fixture
-def empty(postgres, tmp_path):
+def empty(postgres, schema, tmp_path):
     """The URL of a database without the schema, which is saved in ``migrations``."""
     database = f"test_{uuid4().hex}"
     with psycopg.connect(postgres, autocommit=True) as db:
         db.execute(f"CREATE DATABASE {database}")
     (tmp_path / "migrations").mkdir()
-    (tmp_path / "migrations/claimlock.sql").write_text(SCHEMA)
+    (tmp_path / "migrations/claimlock.sql").write_text(schema)
     return f"{postgres.rpartition('/')[0]}/{database}"
 
 

@@ -11,10 +11,11 @@ const BUILT = fileURLToPath(new URL("../../../../target/debug/claimlock", import
 /** The servers that this process has started. */
 const servers: TestServer[] = [];
 
-/** Starts a server from `CLAIMLOCK_BIN`, or from the binary built in this repository. */
+/** `CLAIMLOCK_BIN`, or the binary built in this repository. */
+export const BINARY = process.env.CLAIMLOCK_BIN || (existsSync(BUILT) ? BUILT : undefined);
+
 export async function service(options: TestServerOptions = {}): Promise<TestServer> {
-  const command = process.env.CLAIMLOCK_BIN || (existsSync(BUILT) ? BUILT : undefined);
-  const server = await startClaimlock({ command, timeout: 60_000, ...options });
+  const server = await startClaimlock({ command: BINARY, timeout: 60_000, ...options });
   servers.push(server);
   return server;
 }

@@ -25,6 +25,6 @@ Examples:
 pub(in crate::cli) struct Schema;
 
 pub(in crate::cli) fn run() -> Result<ExitCode, Error> {
-    output::write(crate::application::SCHEMA)?;
+    output::write(crate::application::schema::script().as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -18,7 +18,7 @@ copy=$root/target/compat-clients/effects
 rm -rf "$copy"
 mkdir -p "$copy/${schema%/*}"
 cp -R "$source/tests" "$copy"
-cp "$root/src/application/schema.sql" "$copy/$schema"
+"$CLAIMLOCK_BIN" schema >"$copy/$schema"
 ln -s "$source"/{clients,deploy,docs,scripts,target} "$copy"
 cd "$copy/$suite"
 mapfile -t exceptions < <(sed -n "s/^[^ #]*${release}[^ ]* /--deselect=/p" "$root/tests/compat/clients/effects.exceptions")

@@ -1,6 +1,7 @@
 """The application's PostgreSQL, and a proxy that loses its replies."""
 
 import json
+import os
 import socket
 import socketserver
 import subprocess
@@ -14,8 +15,10 @@ import psycopg
 import pytest
 
 ROOT = Path(__file__).parents[3]
-SCHEMA = (ROOT / "src/application/schema.sql").read_text()
+_BINARY = os.environ.get("CLAIMLOCK_BIN", ROOT / "target/debug/claimlock")
+SCHEMA = subprocess.check_output([_BINARY, "schema"], text=True)
 SCHEMA_1 = (ROOT / "tests/compat/v4/schema.sql").read_text()
+SCHEMA_2 = (ROOT / "tests/compat/v5/schema.sql").read_text()
 ORDERS = "CREATE TABLE orders (id serial PRIMARY KEY, key text NOT NULL); CREATE INDEX ON orders (key);"
 # As many finished checkouts as the parameter says, over the last 70 days. Ten of their calls are pending.
 HISTORY = """

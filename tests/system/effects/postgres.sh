@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Starts a temporary PostgreSQL with the application schema, prints its URL, and stops it when standard input closes.
-# For the input lines `crash` and `start`, it does that to the server and prints `done`.
+# Starts a temporary PostgreSQL with the application schema of $CLAIMLOCK_BIN, prints its URL, and stops it when standard input
+# closes. For the input lines `crash` and `start`, it does that to the server and prints `done`.
 #
 #   tests/system/effects/postgres.sh [POSTGRES_OPTION...]
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
-schema=$root/src/application/schema.sql
+schema=$("${CLAIMLOCK_BIN:-$root/target/debug/claimlock}" schema)
 # Debian keeps the server's programs off PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
 directory=$(mktemp -d /tmp/claimlock-postgres-XXXXXX)
@@ -34,7 +34,7 @@ options="-h 127.0.0.1 -p $port -k '' -N 300 -F $*"
 start() { run pg_ctl start --wait --options "$options" || fail; }
 start
 url=postgresql://postgres@127.0.0.1:$port/postgres
-psql --no-psqlrc --quiet --set ON_ERROR_STOP=1 --file "$schema" "$url" >&2
+psql --no-psqlrc --quiet --set ON_ERROR_STOP=1 "$url" <<<"$schema" >&2
 echo "$url"
 while read -r command; do
     case $command in

@@ -9,14 +9,13 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from database import ORDERS, SCHEMA, SCHEMA_1
+from database import ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2
 from shop import HTTP, SERVICES, SOURCE, WITH_RECEIPT, Shop
 from support import ROOT, until
 
 from claimlock.testing import find_binary, start_claimlock
 
 COMPAT = ROOT / "tests/compat"
-SCHEMA_2 = (COMPAT / "v5/schema.sql").read_text()
 SINCE_SCHEMA_2 = [SCHEMA_2] if SCHEMA == SCHEMA_2 else [SCHEMA_2, SCHEMA]
 TABLES = ["claimlock_effects", "claimlock_fences", "orders"]
 TABLES_2 = [*TABLES, "claimlock_resumables", "claimlock_audit"]

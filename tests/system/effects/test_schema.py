@@ -1,13 +1,10 @@
 """The rules of the SQL functions that no client changes."""
 
 import json
-import subprocess
 
 import pytest
-from database import Connection, fails
+from database import SCHEMA, Connection, fails
 from support import until
-
-from claimlock.testing import find_binary
 
 
 def connect(database_url):
@@ -19,14 +16,13 @@ db, other = pytest.fixture(connect, name="db"), pytest.fixture(connect, name="ot
 
 
 def test_applying_again_keeps_rows_and_newer_versions(db, step):
-    schema = subprocess.check_output([find_binary(), "schema"], text=True)
     db.once(step())
     with db.transaction(force_rollback=True):
         # With parameters, as many migration tools send it.
-        db.execute(schema, [], prepare=True)
+        db.execute(SCHEMA, [], prepare=True)
         assert db.once(step())["result"] == "1"
         db.execute("CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql AS 'SELECT 3'")
-        db.execute(schema)
+        db.execute(SCHEMA)
         assert db.value("SELECT claimlock_schema_version()") == 3
 
 

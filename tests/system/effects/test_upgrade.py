@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, Connection, fails
+from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, Connection, fails
 from shop import SERVICES, SOURCE
-from support import ROOT, until
+from support import ROOT, run, until
 
 # The role owns nothing, and may call only the functions that exist now.
 PRIVILEGES = """
@@ -120,6 +120,16 @@ def test_blocked_upgrade_changes_nothing(create):
         backup.execute("BEGIN; SELECT FROM claimlock_effects")
         db.execute(SCHEMA.replace("failures = 60", "failures = 2"))
     assert db.value("SELECT claimlock_schema_version()") == 1
+
+
+@pytest.mark.parametrize("old", [SCHEMA_1, SCHEMA_2], ids=["1", "2"])
+def test_upgraded_schema_equals_a_new_one(postgres, old):
+    def dump(*scripts):
+        text = run("pg_dump", "--schema-only", "--no-privileges", postgres.create_database(*scripts))
+        # Newer versions write a random key after a backslash.
+        return [line for line in text.splitlines() if not line.startswith("\\")]
+
+    assert dump(old, SCHEMA) == dump(SCHEMA) != dump(old)
 
 
 def test_old_script_changes_nothing(create):

@@ -7,7 +7,9 @@ use claimlock_client::effects::{
     EffectError, Executor, Recovery, SqlxConnection, SqlxTransaction, Transaction,
 };
 use claimlock_client::{Effect, Lock, Request, WorkError};
+use claimlock_conformance::options::sibling_binary;
 use sqlx::{Connection as _, Executor as _, PgConnection};
+use std::process::Command;
 use tokio_postgres::Client as Database;
 
 const INSERT: &str = "INSERT INTO orders DEFAULT VALUES";
@@ -255,10 +257,11 @@ async fn sqlx_migrate_applies_the_schema() {
         .await
         .unwrap();
     let (directory, pool) = (tempfile::tempdir().unwrap(), sqlx_pool(&f.url));
+    let mut claimlock = Command::new(sibling_binary("claimlock").unwrap());
+    let schema = claimlock.arg("schema").output().unwrap().stdout;
     // An upgrade is a second migration with the whole schema.
     for name in ["1_claimlock.sql", "2_claimlock.sql"] {
-        let schema = include_str!("../../../../src/application/schema.sql");
-        std::fs::write(directory.path().join(name), schema).unwrap();
+        std::fs::write(directory.path().join(name), &schema).unwrap();
         let migrator = sqlx::migrate::Migrator::new(directory.path());
         migrator.await.unwrap().run(&pool).await.unwrap();
     }

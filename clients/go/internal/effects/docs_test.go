@@ -1,6 +1,7 @@
 package effects
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"database/sql"
@@ -47,8 +48,8 @@ func TestGooseAndCheckout(t *testing.T) {
 	ctx, directory := t.Context(), t.TempDir()
 	migrations := filepath.Join(directory, "migrations")
 	expect(t, os.Mkdir(migrations, 0o700), nil)
-	schema := must(filepath.Abs("../../../../src/application/schema.sql"))
-	shell := exec.Command("sh", "-ec", `claimlock() { cat "$0"; }`+"\n"+examples("sh")[0], schema)
+	binary := must(filepath.Abs(cmp.Or(os.Getenv("CLAIMLOCK_BIN"), "../../../../target/debug/claimlock")))
+	shell := exec.Command("sh", "-ec", `claimlock() { "$0" "$@"; }`+"\n"+examples("sh")[0], binary)
 	shell.Dir = directory
 	must(shell.Output())
 
@@ -62,7 +63,7 @@ func TestGooseAndCheckout(t *testing.T) {
 		return err
 	}
 	control := t.TempDir()
-	expect(t, os.WriteFile(control+"/1_claimlock.sql", append([]byte("-- +goose Up\n"), must(os.ReadFile(schema))...), 0o600), nil)
+	expect(t, os.WriteFile(control+"/1_claimlock.sql", append([]byte("-- +goose Up\n"), must(exec.Command(binary, "schema").Output())...), 0o600), nil)
 	if err, ok := errors.AsType[*pgconn.PgError](migrate(control)); !ok || err.Code != "42601" {
 		t.Fatalf("without the annotations: got %v, want a syntax error", err)
 	}

@@ -1,7 +1,7 @@
 // What is specific to this client. tests/system/effects has the restarts and lost replies.
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
-import { readFile } from "node:fs/promises";
+import { execFileSync } from "node:child_process";
 import { type TestContext, test } from "node:test";
 import { promisify } from "node:util";
 import { drizzle } from "drizzle-orm/node-postgres";
@@ -12,7 +12,7 @@ import postgresJs from "postgres";
 import { transaction } from "../../conformance/transaction.js";
 import { type Database, type ExternalCall, NOT_FOUND, type SqlExecutor } from "../../src/effects.js";
 import { CallPending, Claimlock, NoEffect } from "../../src/index.js";
-import { PACKAGE, pause, runScript, unique, until } from "../support.js";
+import { BINARY, pause, runScript, unique, until } from "../support.js";
 import { world } from "../web/support.js";
 import { recipe } from "./recipes.js";
 import { claimed, executor, never, postgres } from "./support.js";
@@ -235,7 +235,7 @@ test("recording a result outlasts both limits", async (t) => {
 });
 
 const tenant = new AsyncLocalStorage<string>();
-const schema = await readFile(`${PACKAGE}/../../src/application/schema.sql`, "utf8");
+const schema = execFileSync(BINARY ?? "claimlock", ["schema"], { encoding: "utf8" });
 for (const name of ["a", "b"]) {
   await pool.query(`CREATE SCHEMA ${name}; SET LOCAL search_path = ${name}; ${schema}`);
 }

@@ -25,16 +25,18 @@ import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
 /** The recipes of "Migration tools". */
 @Timeout(120)
 class MigrationTest {
-  private static final Path SCHEMA = Servers.ROOT.resolve("src/application/schema.sql");
-
   private final DataSource database = new DriverManagerDataSource(Servers.createDatabase());
   private final JdbcTemplate jdbc = new JdbcTemplate(database);
   private ClassLoader classPath;
+  private Path schema;
   @TempDir Path resources;
 
   @BeforeEach
-  void saveSchema() throws IOException {
-    Files.copy(SCHEMA, Files.createDirectory(resources.resolve("db")).resolve("claimlock.sql"));
+  void saveSchema() throws Exception {
+    schema = Files.createDirectory(resources.resolve("db")).resolve("claimlock.sql");
+    String binary = System.getenv().getOrDefault("CLAIMLOCK_BIN", "claimlock");
+    var command = new ProcessBuilder(binary, "schema").redirectOutput(schema.toFile());
+    assertThat(command.start().waitFor()).isZero();
     classPath =
         new URLClassLoader(new URL[] {resources.toUri().toURL()}, getClass().getClassLoader());
   }
@@ -70,14 +72,14 @@ class MigrationTest {
 
   @Test
   void flyway() throws IOException {
-    Files.copy(SCHEMA, resources.resolve("R__claimlock.sql"));
+    Files.copy(schema, resources.resolve("R__claimlock.sql"));
     Flyway.configure().dataSource(database).locations("filesystem:" + resources).load().migrate();
     assertInstalled();
   }
 
   @Test
   void springInitializer() throws IOException {
-    var populator = new ResourceDatabasePopulator(new FileSystemResource(SCHEMA));
+    var populator = new ResourceDatabasePopulator(new FileSystemResource(schema));
     assertThatThrownBy(() -> populator.execute(database))
         .hasStackTraceContaining("Unterminated dollar quote");
     assertThat(Servers.page()).contains("spring.sql.init.separator=" + EOF_STATEMENT_SEPARATOR);

@@ -1,0 +1,58 @@
+-- What all other functions share.
+
+CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 2';
+
+CREATE OR REPLACE FUNCTION claimlock_raise(code text, message text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  RAISE USING ERRCODE = code, MESSAGE = message;
+END $$;
+
+-- Parses a client's argument. Ends the transaction if the client stalls in it, unless the application has set its own limit.
+--
+-- The argument is a JSON object, so that a member can be added without changing a signature. The functions name the text
+-- "step", and the parsed object "s". Its members are:
+--   version              the lowest schema version that the statement needs
+--   claim, request       the claim's identity, and the digest of its request
+--   scope, key, issuer   the claim's scope and key, and the user's identity provider, if known
+--   id, name             the step's reference and name
+--   attempt              random text, the same for all steps under one grant, or in one resumed run
+--   lease_ms             the claim's lease
+--   retention_ms         the claim's retention; absent in a resumed run
+--   idle_timeout_ms      optional: how long the transaction may be idle
+-- For call_once:
+--   invocation           random text, new each time that the application calls it; absent from clients of 0.4.0
+--   rerun_after_ms       optional: the age from which a try that the provider does not know may be repeated
+-- For a resumable function, whose "name" is 'resumable:NAME', and for its steps:
+--   function             NAME
+--   delay_ms             the wait before a resumer's first try
+--   give_up_ms           the time after which resumers stop
+--   done                 the names of the steps that have returned in this run, in order
+--   is_resumed           true in a resumer's run
+--   resumable            only for a step: the function's "id"
+CREATE OR REPLACE FUNCTION claimlock_enter(arguments text) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  a jsonb := arguments::jsonb;
+  timeout text := current_setting('idle_in_transaction_session_timeout');
+BEGIN
+  IF (a->'version')::int > claimlock_schema_version() THEN
+    PERFORM claimlock_raise('CL013', 'this client needs version ' || (a->>'version') || ' of the Claimlock schema: '
+      || 'apply the output of a newer `claimlock schema`');
+  END IF;
+  -- A day is the default of some hosted databases. Only resumable functions override it, because released programs may rely on it.
+  IF timeout = '0' OR a->>'idle_timeout_ms' IS NOT NULL OR (a->>'resumable' IS NOT NULL AND timeout::interval >= '1 day') THEN
+    timeout := coalesce(a->>'idle_timeout_ms', greatest(2 * (a->'lease_ms')::int, 60000)::text);
+    timeout := set_config('idle_in_transaction_session_timeout', timeout, true);
+  END IF;
+  RETURN a;
+END $$;
+
+CREATE OR REPLACE FUNCTION claimlock_checked(result text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  IF octet_length(result) > 65536 THEN
+    PERFORM claimlock_raise('CL011', 'the result has ' || octet_length(result) || ' bytes, and the limit is 65536; return an ID');
+  END IF;
+  RETURN result::json::text;
+END $$;
+
+CREATE OR REPLACE FUNCTION claimlock_after(ms float8) RETURNS timestamptz LANGUAGE sql
+AS $$ SELECT clock_timestamp() + ms * interval '1 ms' $$;

@@ -1,0 +1,135 @@
+-- The start and end of a resumable function, and its schedule.
+
+-- A function has begun if one of its steps has a result or is pending.
+CREATE OR REPLACE FUNCTION claimlock_has_begun(f claimlock_resumables) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent);
+END $$;
+
+-- Whether a provider may yet report a call of a function that has not begun. The function's input is then still needed.
+CREATE OR REPLACE FUNCTION claimlock_may_begin(f claimlock_resumables) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN f.give_up_at > now()
+    AND EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND presumed_unsent);
+END $$;
+
+-- Replaces a function's row with its result, which is stored like that of once.
+CREATE OR REPLACE FUNCTION claimlock_store(s jsonb, value text, value_types text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, result, types, tries, used_by)
+  VALUES (s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer',
+    claimlock_checked(value), nullif(value_types, ''), 0, coalesce(s->>'attempt', 'operator'))
+  ON CONFLICT DO NOTHING;
+  DELETE FROM claimlock_resumables WHERE id = s->>'id';
+END $$;
+
+-- run, before the function. Returns its result, or the first input that was stored.
+CREATE OR REPLACE FUNCTION claimlock_open(step text, value text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
+DECLARE
+  s jsonb := claimlock_enter(step);
+  f claimlock_resumables;
+BEGIN
+  IF octet_length(value) > 65536 THEN
+    PERFORM claimlock_raise('CL011', 'the input has ' || octet_length(value) || ' bytes, and the limit is 65536; pass an ID');
+  END IF;
+  -- The result is read after this insert, which waits for a concurrent claimlock_close.
+  INSERT INTO claimlock_resumables AS r (id, claim, name, step, input, due_at, give_up_at)
+  VALUES (s->>'id', s->>'claim', s->>'function', s - '{attempt,done}'::text[], value::json,
+    claimlock_after((s->'delay_ms')::float8), claimlock_after((s->'give_up_ms')::float8))
+  ON CONFLICT (id) DO UPDATE SET due_at = CASE WHEN r.due_at IS NOT NULL THEN greatest(r.due_at, excluded.due_at) END
+  RETURNING * INTO f;
+  IF claimlock_differs(f.step->>'request', f.step->>'issuer', s)
+    OR EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND claimlock_differs(request, issuer, s)) THEN
+    PERFORM claimlock_raise('CL010', 'the key was used for a different request');
+  ELSIF EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND id = f.id) THEN
+    DELETE FROM claimlock_resumables WHERE id = f.id;
+    RETURN claimlock_replay(s, claimlock_existing(s, false, true));
+  ELSIF f.steps <> '{}' AND NOT claimlock_has_begun(f) THEN
+    -- Its call was never sent, so a new try gets the whole schedule, and does not raise an alert at once.
+    UPDATE claimlock_resumables SET tries = 0, created_at = clock_timestamp(), due_at = claimlock_after((f.step->'delay_ms')::float8),
+      give_up_at = claimlock_after((f.step->'give_up_ms')::float8)
+    WHERE id = f.id;
+  ELSIF f.steps <> '{}' THEN
+    -- An attempt may run the function again after a failure, and so use its names again.
+    UPDATE claimlock_effects SET used_by = '' WHERE claim = f.claim AND name = ANY (f.steps) AND used_by = s->>'attempt';
+  END IF;
+  RETURN json_build_object('action', 'run', 'input', f.input);
+END $$;
+
+-- run and resume, after the function has returned. Returns the first result that was stored.
+CREATE OR REPLACE FUNCTION claimlock_close(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql
+SET lock_timeout = '1s' SET enable_seqscan = off AS $$
+DECLARE
+  s jsonb := step::jsonb;
+  f claimlock_resumables;
+  e record;
+BEGIN
+  IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    PERFORM claimlock_raise('CL011', 'the function has returned, but its transaction is not committed: commit inside the function, '
+      || 'and call run outside any transaction');
+  END IF;
+  PERFORM claimlock_require_committed(s);
+  SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
+  IF FOUND THEN
+    PERFORM claimlock_require_path(f, s);
+    PERFORM claimlock_store(s, value, value_types);
+  END IF;
+  SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id';
+  IF NOT FOUND THEN
+    PERFORM claimlock_raise('55P03', 'the function was discarded, because it had not begun within its delay');
+  END IF;
+  RETURN claimlock_replay(s, e);
+END $$;
+
+-- run, after the function has failed. Returns a result that another run or an operator has stored, or whether it has begun.
+CREATE OR REPLACE FUNCTION claimlock_fail(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
+DECLARE
+  s jsonb := step::jsonb;
+  f claimlock_resumables;
+  e record;
+BEGIN
+  SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
+  SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id';
+  IF FOUND THEN
+    RETURN claimlock_replay(s, e);
+  ELSIF f.id IS NULL OR claimlock_has_begun(f) THEN
+    RETURN '{"action": "keep"}';
+  ELSIF NOT claimlock_may_begin(f) THEN
+    DELETE FROM claimlock_resumables WHERE id = f.id;
+  END IF;
+  RETURN '{"action": "discard"}';
+END $$;
+
+-- resume: the next function that is due. Its try is counted first, because the input may crash the resumer.
+CREATE OR REPLACE FUNCTION claimlock_take(function_name text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off
+SET enable_bitmapscan = off AS $$
+DECLARE
+  f claimlock_resumables;
+  delay_ms float8;
+BEGIN
+  LOOP
+    SELECT * INTO f FROM claimlock_resumables WHERE name = function_name AND due_at < now()
+    ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
+    delay_ms := (f.step->'delay_ms')::float8;
+    IF NOT FOUND THEN
+      RETURN '{"action": "none"}';
+    ELSIF NOT claimlock_has_begun(f) THEN
+      IF claimlock_may_begin(f) THEN
+        UPDATE claimlock_resumables SET due_at = greatest(now(), claimlock_after(delay_ms)) WHERE id = f.id;
+      ELSE
+        DELETE FROM claimlock_resumables WHERE id = f.id;
+      END IF;
+    ELSIF f.give_up_at <= now() THEN
+      UPDATE claimlock_resumables SET due_at = NULL WHERE id = f.id;
+    ELSE
+      UPDATE claimlock_resumables
+      SET tries = tries + 1, due_at = least(give_up_at, claimlock_after(least(delay_ms * 2 ^ least(tries + 1, 60), 1e12)))
+      WHERE id = f.id;
+      -- A resumer may replay steps after the claim's retention, so it gets no warning about that.
+      RETURN json_build_object('action', 'run', 'input', f.input,
+        'step', f.step - 'retention_ms' || jsonb_build_object('attempt', gen_random_uuid(), 'is_resumed', true));
+    END IF;
+  END LOOP;
+END $$;

@@ -1,0 +1,14 @@
+-- One row for each resumable function that has no result. Other steps never use it, so they need no privilege on it.
+CREATE TABLE claimlock_resumables (
+  id text COLLATE "C" PRIMARY KEY,    -- the reference of 'resumable:NAME'
+  claim text COLLATE "C" NOT NULL,
+  name text NOT NULL,
+  step jsonb NOT NULL,                -- the arguments of claimlock_open, which a resumer uses in place of a claim
+  input text NOT NULL,                -- JSON
+  steps text[] NOT NULL DEFAULT '{}', -- the names of the steps that were reached
+  tries int NOT NULL DEFAULT 0,       -- by resumers
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  due_at timestamptz,                 -- NULL once resumers have given up
+  give_up_at timestamptz NOT NULL
+);
+CREATE INDEX claimlock_resumables_due ON claimlock_resumables (name, due_at);
