@@ -57,11 +57,12 @@ tests-of-rust := rust|axum|gateway::
 skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))$(if $(filter grpcurl,$(MISSING_TOOLS)), | test(generated_stubs))$(if $(filter plpgsql-check,$(MISSING_TOOLS)), | test(function_bodies))
 
 .DEFAULT_GOAL := help
-# One step at a time, because nextest owns the concurrency budget. Only `test-rest` runs some steps in pairs.
-in-pairs = $(MAKE) --no-print-directory --jobs=2 IN_PAIRS=1
-ifdef IN_PAIRS
-# Cargo would find Make's job server in it.
-unexport MAKEFLAGS
+# One step at a time, because nextest owns the concurrency budget. Only `test-rest` runs some steps in parallel.
+# $(call in-parallel,JOBS) is the command for that.
+in-parallel = $(MAKE) --no-print-directory --jobs=$(1) IN_PARALLEL=1
+ifdef IN_PARALLEL
+# Cargo would find Make's job server in them.
+unexport MAKEFLAGS MFLAGS
 else
 .NOTPARALLEL:
 endif
@@ -119,11 +120,11 @@ selected-tests: test-needs
 
 gate:
 	@scripts/dependency-cache.sh restore
-	+$(in-pairs) test-binaries lint deny all-clients
+	+$(call in-parallel,2) test-binaries lint deny all-clients
 	@scripts/dependency-cache.sh save
 	scripts/check-tiers.sh '$(service-tests)'
 	PROPTEST_CASES=64 $(nextest) default --filterset 'not ($(service-tests) | $(skipped-tests))'
-	+$(in-pairs) $(call with,java,java-tests) $(call with,go,go-tests) other-tests variant-tests
+	+$(call in-parallel,3) $(call with,java,java-tests) $(call with,go,go-tests) other-tests variant-tests
 	@$(foreach tool,$(MISSING_TOOLS),echo 'SKIPPED without $(tool): $(skipped-without-$(tool))';)
 
 # Parts of `test-rest`. Cargo runs one command at a time.
