@@ -125,6 +125,7 @@ gate:
 	scripts/check-tiers.sh '$(service-tests)'
 	PROPTEST_CASES=64 $(nextest) default --filterset 'not ($(service-tests) | $(skipped-tests))'
 	+$(call in-parallel,3) $(call with,java,java-tests) $(call with,go,go-tests) other-tests variant-tests
+	$(nextest) http --filterset 'test(realtime_)'
 	@$(foreach tool,$(MISSING_TOOLS),echo 'SKIPPED without $(tool): $(skipped-without-$(tool))';)
 
 # Parts of `test-rest`. Cargo runs one command at a time.
@@ -137,7 +138,7 @@ other-tests:
 
 variant-tests: other-tests
 	$(call with,valkey,PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke)
-	$(nextest) http
+	$(nextest) http --filterset 'not test(realtime_)'
 
 java-tests:
 	$(on-debug-binary) $(mvn) test
