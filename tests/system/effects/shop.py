@@ -146,7 +146,7 @@ class Shop(ExitStack):
         return bool(self.column("SELECT id FROM claimlock_pending WHERE key = %s", key))
 
     def orders(self, key):
-        return [{"order": each} for each in self.column("SELECT id FROM orders WHERE key = %s", key)]
+        return [{"order": each} for each in self.column("SELECT id FROM orders WHERE key = %s ORDER BY id", key)]
 
     def effects(self, key):
         """What really happened, in the form of a checkout's response."""
