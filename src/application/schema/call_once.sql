@@ -1,7 +1,9 @@
 -- call_once: a step that calls another service. Its states are listed in tables/effects.sql.
+-- Without enable_seqscan = off, a session that planned these functions on a small table would keep scanning all of it.
 
 -- call_once, first statement. not_found is '0', or the try that the provider did not know.
-CREATE OR REPLACE FUNCTION claimlock_intend(step text, not_found text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+CREATE OR REPLACE FUNCTION claimlock_intend(step text, not_found text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   rerun_after_ms float8 := (s->>'rerun_after_ms')::float8;
@@ -16,6 +18,9 @@ BEGIN
     SET LOCAL synchronous_commit = on;
   END IF;
   IF s->>'resumable' IS NOT NULL THEN
+    IF claimlock_advance(s, 1) THEN
+      RETURN '{"action": "run", "tries": 1}';
+    END IF;
     PERFORM claimlock_reach(s);
   END IF;
   IF claimlock_insert(s, 1) THEN
@@ -40,7 +45,7 @@ BEGIN
     END IF;
     UPDATE claimlock_effects
     SET tries = tries + 1, unsent = false, started_by = coalesce(s->>'invocation', s->>'attempt'), at = clock_timestamp(),
-      presumed_unsent = presumed_unsent OR NOT unsent
+      presumed_unsent = presumed_unsent OR NOT unsent, is_resend = NOT unsent
     WHERE claim = e.claim AND id = e.id;
     RETURN json_build_object('action', 'run', 'tries', e.tries + 1);
   END IF;
@@ -49,7 +54,7 @@ END $$;
 
 -- call_once, before the call: checks that the intent is committed, and that no other try or result has replaced it.
 -- Here and in claimlock_unsent, the attempt also matches, because version 1 may have written the intent.
-CREATE OR REPLACE FUNCTION claimlock_confirm(step text, try text) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION claimlock_confirm(step text, try text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   e record;
@@ -65,22 +70,28 @@ BEGIN
   RETURN '{}';
 END $$;
 
--- call_once, if the try had no effect.
-CREATE OR REPLACE FUNCTION claimlock_unsent(step text, try text) RETURNS text LANGUAGE plpgsql AS $$
+-- call_once, if the try had no effect. After an error, every client treats the call as pending.
+CREATE OR REPLACE FUNCTION claimlock_unsent(step text, try text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := step::jsonb;
+  is_unsent boolean;
 BEGIN
-  UPDATE claimlock_effects SET unsent = true
+  UPDATE claimlock_effects SET unsent = unsent OR NOT coalesce(is_resend, tries > 1)
   WHERE claim = s->>'claim' AND id = s->>'id' AND tries = try::int AND started_by IN (s->>'attempt', s->>'invocation')
-    AND result IS NULL;
+    AND result IS NULL
+  RETURNING unsent INTO is_unsent;
   IF NOT FOUND THEN
     PERFORM claimlock_raise('55P03', 'another attempt has taken over step "' || (s->>'name') || '"');
+  ELSIF NOT is_unsent THEN
+    PERFORM claimlock_raise('55P03', 'try ' || try || ' of step "' || (s->>'name') || '" had no effect, '
+      || 'but an earlier try may have been sent');
   END IF;
   RETURN '{}';
 END $$;
 
 -- call_once, at any time after an invocation has ended without an effect. It changes no other invocation's try.
-CREATE OR REPLACE FUNCTION claimlock_withdraw(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s' AS $$
+CREATE OR REPLACE FUNCTION claimlock_withdraw(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   invocation text := s->>'invocation';
@@ -91,13 +102,15 @@ BEGIN
   -- The intent may be uncommitted, which the insert waits for, or still on its way, which the row then refuses.
   PERFORM claimlock_insert(s, 1);
   UPDATE claimlock_effects
-  SET unsent = unsent OR (started_by = invocation) IS TRUE, withdrawn = invocation || (array_remove(withdrawn, invocation))[1:99]
+  SET unsent = unsent OR (started_by = invocation AND NOT coalesce(is_resend, tries > 1)) IS TRUE,
+    withdrawn = invocation || (array_remove(withdrawn, invocation))[1:99]
   WHERE claim = s->>'claim' AND id = s->>'id' AND tries > 0 AND result IS NULL;
   RETURN '{}';
 END $$;
 
 -- call_once, after the call or its recovery (try '0'). Returns the first result that was recorded.
-CREATE OR REPLACE FUNCTION claimlock_record(step text, try text, value text, value_types text) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION claimlock_record(step text, try text, value text, value_types text) RETURNS text LANGUAGE plpgsql
+SET enable_seqscan = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   e record;
@@ -105,7 +118,7 @@ BEGIN
   -- The usual case, in one write: the latest try is still pending.
   UPDATE claimlock_effects
   SET result = claimlock_checked(value), types = nullif(value_types, ''), at = clock_timestamp(), used_by = s->>'attempt',
-    resumable = coalesce(resumable, s->>'resumable')
+    resumable = coalesce(resumable, s->>'resumable'), index_as = NULL
   WHERE claim = s->>'claim' AND id = s->>'id' AND tries = nullif(try::int, 0) AND result IS NULL AND NOT unsent
     AND NOT EXISTS (SELECT FROM claimlock_effects WHERE claim = s->>'claim' AND claimlock_differs(request, issuer, s));
   IF FOUND THEN

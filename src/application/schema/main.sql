@@ -1,17 +1,24 @@
--- Claimlock's application schema, version 2, for steps, resumable functions and fence. Requires PostgreSQL 13 or newer.
+-- Claimlock's application schema, version 3, for steps, resumable functions and fence. Requires PostgreSQL 13 or newer.
 -- It is one statement, is safe to apply again, upgrades an older version in use, and never replaces a newer one.
 DO $schema$
 DECLARE
+  old_version int;
   is_new boolean;
+  prefix text := '';
+  stale_function text;
   adds_resumables boolean;
   adds_audit boolean;
+  pending_index text;
 BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('claimlock_schema'));
 IF to_regproc('claimlock_schema_version') IS NOT NULL THEN
-  IF claimlock_schema_version() > 2 THEN
+  old_version := claimlock_schema_version();
+  IF old_version > 3 THEN
     RETURN;
   END IF;
 END IF;
+
+-- include save_settings.sql
 
 -- include common.sql
 
@@ -26,12 +33,26 @@ IF to_regclass('claimlock_fences') IS NULL THEN
   -- include tables/fences.sql
 END IF;
 
-adds_resumables := to_regclass('claimlock_resumables') IS NULL;
+-- Without this column, claimlock_effects has never been used with the tables of version 2. Any that are later on the search_path
+-- then belong to another installation, such as one in "public" behind a tenant's schema.
+IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'claimlock_effects'::regclass AND attname = 'resumable') THEN
+  prefix := quote_ident(current_schema) || '.';
+END IF;
+
+adds_resumables := to_regclass(prefix || 'claimlock_resumables') IS NULL;
 IF adds_resumables THEN
+  -- The script of version 2 took the other installation's table for its own, and created functions for its row type.
+  FOR stale_function IN
+    SELECT oid::regprocedure::text FROM pg_proc
+    WHERE pronamespace = to_regnamespace(quote_ident(current_schema)) AND proargtypes[0] = to_regtype('claimlock_resumables')::oid
+      AND proname IN ('claimlock_has_begun', 'claimlock_may_begin', 'claimlock_require_path')
+  LOOP
+    EXECUTE 'DROP FUNCTION ' || stale_function;
+  END LOOP;
   -- include tables/resumables.sql
 END IF;
 
-adds_audit := to_regclass('claimlock_audit') IS NULL;
+adds_audit := to_regclass(prefix || 'claimlock_audit') IS NULL;
 IF adds_audit THEN
   -- include tables/audit.sql
 END IF;
@@ -46,27 +67,35 @@ END IF;
 
 -- include resumables.sql
 
+-- include schedule.sql
+
 -- include fence.sql
 
 -- include operators.sql
 
 -- The upgrade follows the functions, so that it blocks steps for as short a time as possible.
-IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'claimlock_effects'::regclass AND attname = 'index_as') THEN
-  -- include upgrade_to_2.sql
+IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'claimlock_effects'::regclass AND attname = 'is_resend') THEN
+  -- include upgrade.sql
 END IF;
 
-IF adds_resumables AND NOT is_new THEN
-  ALTER TABLE claimlock_effects ADD COLUMN IF NOT EXISTS resumable text COLLATE "C",
-    ADD COLUMN IF NOT EXISTS presumed_unsent boolean NOT NULL DEFAULT false;
-END IF;
-
-IF NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('claimlock_effects_pending') AND indisvalid) THEN
+pending_index := (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'claimlock_effects'::regclass)
+  || '.claimlock_effects_pending';
+IF NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass(pending_index) AND indisvalid) THEN
   RAISE WARNING USING MESSAGE = 'claimlock_pending reads the whole table, which is too large to index during the upgrade. '
-    || 'Run outside a transaction: DROP INDEX CONCURRENTLY IF EXISTS claimlock_effects_pending; '
+    || 'Run outside a transaction: DROP INDEX CONCURRENTLY IF EXISTS ' || pending_index || '; '
     || 'CREATE INDEX CONCURRENTLY claimlock_effects_pending ON claimlock_effects (at) WHERE index_as = ''pending'';';
 END IF;
 
 -- include views.sql
+
+-- include restore_settings.sql
+
+IF old_version = 2 AND (SELECT relrowsecurity FROM pg_class WHERE oid = 'claimlock_effects'::regclass)
+  AND (SELECT reloptions FROM pg_class WHERE oid = 'claimlock_pending'::regclass) IS NULL THEN
+  RAISE WARNING USING MESSAGE = 'claimlock_effects has row security, but its views show the keys of all users. '
+    || 'Version 2 of this script removed security_invoker from them. If you had set it, run: '
+    || 'ALTER VIEW claimlock_pending SET (security_invoker); ALTER VIEW claimlock_unfinished SET (security_invoker);';
+END IF;
 
 -- Supabase grants every new object to the roles of its public HTTP API. An existing installation may rely on such a grant.
 DECLARE

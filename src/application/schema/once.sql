@@ -9,6 +9,9 @@ DECLARE
   e record;
 BEGIN
   IF s->>'resumable' IS NOT NULL THEN
+    IF claimlock_advance(s, 0) THEN
+      RETURN '{"action": "run"}';
+    END IF;
     PERFORM claimlock_reach(s);
   END IF;
   IF claimlock_insert(s, 0) THEN

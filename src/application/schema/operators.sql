@@ -35,13 +35,14 @@ BEGIN
   END IF;
 END $$;
 
--- The statement that a client logs if it could not send claimlock_withdraw. Returns whether that invocation's
--- try was pending. Otherwise it changes nothing, so it is safe to run at any time.
+-- The statement that a client logs if it could not send claimlock_withdraw. It changes the call, and returns true, only if that
+-- invocation's try is the only one that is pending. So it is safe to run at any time.
 CREATE OR REPLACE FUNCTION claimlock_resolve_unsent(id text, invocation text) RETURNS boolean LANGUAGE plpgsql AS $$
 #variable_conflict use_variable
 BEGIN
   UPDATE claimlock_effects AS e SET unsent = true, at = clock_timestamp()
-  WHERE e.id = id AND e.started_by = invocation AND e.tries > 0 AND e.result IS NULL AND NOT e.unsent;
+  WHERE e.id = id AND e.started_by = invocation AND e.tries > 0 AND e.result IS NULL AND NOT e.unsent
+    AND NOT coalesce(e.is_resend, e.tries > 1);
   RETURN FOUND;
 END $$;
 

@@ -13,15 +13,18 @@ CREATE OR REPLACE FUNCTION claimlock_require_committed(s jsonb) RETURNS void LAN
 DECLARE
   done text[] := claimlock_done(s);
   step_name text;
-  e record;
+  -- For each committed step, whether it is a once that only other runs have used.
+  is_foreign jsonb := (
+    SELECT jsonb_object_agg(name, tries = 0 AND s->>'attempt' NOT IN (started_by, used_by))
+    FROM claimlock_effects WHERE claim = s->>'claim' AND result IS NOT NULL
+  );
 BEGIN
   FOREACH step_name IN ARRAY done LOOP
-    SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND name = step_name AND result IS NOT NULL;
-    IF NOT FOUND THEN
+    IF is_foreign->step_name IS NULL THEN
       PERFORM claimlock_raise('CL011', 'step "' || step_name || '" is not committed: commit its transaction inside the function, '
         || 'before the next step. Do not roll it back, and do not ignore SQL errors');
     -- If another run has committed the step after this one rolled it back, this run holds a result that was never stored.
-    ELSIF step_name = done[cardinality(done)] AND e.tries = 0 AND s->>'attempt' NOT IN (e.started_by, e.used_by) THEN
+    ELSIF step_name = done[cardinality(done)] AND is_foreign->step_name = 'true' THEN
       PERFORM claimlock_raise('55P03', 'another run has taken over after step "' || step_name || '", or it was rolled back');
     END IF;
   END LOOP;
@@ -30,9 +33,10 @@ END $$;
 -- Refuses code that has taken another path, in which a renamed step would happen twice.
 CREATE OR REPLACE FUNCTION claimlock_require_path(f claimlock_resumables, s jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
+  done text[] := claimlock_done(s);
   skipped text := (
     SELECT min(name) FROM claimlock_effects
-    WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent AND id <> s->>'id' AND name <> ALL (claimlock_done(s))
+    WHERE claim = f.claim AND name = ANY (f.steps) AND NOT unsent AND id <> s->>'id' AND name <> ALL (done)
   );
 BEGIN
   IF skipped IS NOT NULL THEN
@@ -41,7 +45,35 @@ BEGIN
   END IF;
 END $$;
 
--- Before each step of a function. The row's lock orders the step with other runs and with operators.
+-- Starts a step in the usual case: this attempt has finished every earlier step, and the claim has no other row.
+-- That implies each check of claimlock_reach and claimlock_admit. If it returns false, they decide.
+CREATE OR REPLACE FUNCTION claimlock_advance(s jsonb, first_try int) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  done text[];
+BEGIN
+  -- A step that is uncommitted elsewhere is missing from "steps", so this does not wait for it.
+  -- Leaving a recent due_at unchanged keeps the update heap-only.
+  UPDATE claimlock_resumables SET steps = steps || (s->>'name'),
+    due_at = CASE WHEN due_at < claimlock_after((step->'delay_ms')::float8 * 0.95)
+      THEN claimlock_after((step->'delay_ms')::float8) ELSE due_at END
+  WHERE id = s->>'resumable' AND to_jsonb(steps) = s->'done' AND s->>'name' <> ALL (steps) AND s->'is_resumed' IS NULL
+  RETURNING steps[1:cardinality(steps) - 1] INTO done;
+  IF FOUND THEN
+    -- A separate statement, so that it sees what the lock's previous holder committed.
+    INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, tries, started_by, used_by, resumable, index_as)
+    SELECT s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer', first_try,
+      coalesce(s->>'invocation', s->>'attempt'), s->>'attempt', s->>'resumable', CASE WHEN first_try > 0 THEN 'pending' END
+    WHERE array_fill(true, ARRAY[cardinality(done)]) = array(
+      SELECT result IS NOT NULL AND used_by = s->>'attempt' AND resumable = s->>'resumable' AND name = ANY (done)
+        AND claimlock_differs(request, issuer, s) IS NOT TRUE
+      FROM claimlock_effects WHERE claim = s->>'claim'
+    )
+    ON CONFLICT DO NOTHING;
+  END IF;
+  RETURN FOUND;
+END $$;
+
+-- Before any other step of a function. The row's lock orders the step with other runs and with operators.
 CREATE OR REPLACE FUNCTION claimlock_reach(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
   PERFORM claimlock_require_committed(s);

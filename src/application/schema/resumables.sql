@@ -1,4 +1,4 @@
--- The start and end of a resumable function, and its schedule.
+-- The start and end of a resumable function.
 
 -- A function has begun if one of its steps has a result or is pending.
 CREATE OR REPLACE FUNCTION claimlock_has_begun(f claimlock_resumables) RETURNS boolean LANGUAGE plpgsql AS $$
@@ -11,6 +11,16 @@ CREATE OR REPLACE FUNCTION claimlock_may_begin(f claimlock_resumables) RETURNS b
 BEGIN
   RETURN f.give_up_at > now()
     AND EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND name = ANY (f.steps) AND presumed_unsent);
+END $$;
+
+-- A warning if the caller cannot tell whether a function has begun, and otherwise NULL. Such a function must not be discarded.
+CREATE OR REPLACE FUNCTION claimlock_hidden_steps(f claimlock_resumables) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  IF row_security_active('claimlock_effects') AND NOT f.steps <@ array(SELECT name FROM claimlock_effects WHERE claim = f.claim) THEN
+    RETURN 'row security on claimlock_effects may hide the steps of function ' || f.id || ' from the role "' || current_user
+      || '", so it is kept for a resumer that can see them; give claimlock_resumables a matching policy, or the resumer BYPASSRLS';
+  END IF;
+  RETURN NULL;
 END $$;
 
 -- Replaces a function's row with its result, which is stored like that of once.
@@ -39,13 +49,16 @@ BEGIN
     claimlock_after((s->'delay_ms')::float8), claimlock_after((s->'give_up_ms')::float8))
   ON CONFLICT (id) DO UPDATE SET due_at = CASE WHEN r.due_at IS NOT NULL THEN greatest(r.due_at, excluded.due_at) END
   RETURNING * INTO f;
-  IF claimlock_differs(f.step->>'request', f.step->>'issuer', s)
+  IF f.steps = '{}' AND claimlock_differs(f.step->>'request', f.step->>'issuer', s) IS NOT TRUE
+    AND NOT EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim) THEN
+    NULL; -- The usual case: a new claim.
+  ELSIF claimlock_differs(f.step->>'request', f.step->>'issuer', s)
     OR EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND claimlock_differs(request, issuer, s)) THEN
     PERFORM claimlock_raise('CL010', 'the key was used for a different request');
   ELSIF EXISTS (SELECT FROM claimlock_effects WHERE claim = f.claim AND id = f.id) THEN
     DELETE FROM claimlock_resumables WHERE id = f.id;
     RETURN claimlock_replay(s, claimlock_existing(s, false, true));
-  ELSIF f.steps <> '{}' AND NOT claimlock_has_begun(f) THEN
+  ELSIF f.steps <> '{}' AND NOT claimlock_has_begun(f) AND claimlock_hidden_steps(f) IS NULL THEN
     -- Its call was never sent, so a new try gets the whole schedule, and does not raise an alert at once.
     UPDATE claimlock_resumables SET tries = 0, created_at = clock_timestamp(), due_at = claimlock_after((f.step->'delay_ms')::float8),
       give_up_at = claimlock_after((f.step->'give_up_ms')::float8)
@@ -69,9 +82,25 @@ BEGIN
     PERFORM claimlock_raise('CL011', 'the function has returned, but its transaction is not committed: commit inside the function, '
       || 'and call run outside any transaction');
   END IF;
-  PERFORM claimlock_require_committed(s);
-  SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
+  -- The usual case, as in claimlock_advance. An error below undoes the deletion.
+  DELETE FROM claimlock_resumables WHERE id = s->>'id' AND to_jsonb(steps) = s->'done' RETURNING * INTO f;
   IF FOUND THEN
+    INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, result, types, tries, used_by)
+    SELECT s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer',
+      claimlock_checked(value), nullif(value_types, ''), 0, s->>'attempt'
+    WHERE array_fill(true, ARRAY[cardinality(f.steps)]) = array(
+      SELECT result IS NOT NULL AND used_by = s->>'attempt' AND name = ANY (f.steps) FROM claimlock_effects WHERE claim = f.claim
+    )
+    ON CONFLICT DO NOTHING;
+    IF FOUND THEN
+      RETURN json_build_object('action', 'replay', 'result', value, 'types', nullif(value_types, ''), 'warning', NULL);
+    END IF;
+  END IF;
+  PERFORM claimlock_require_committed(s);
+  IF f.id IS NULL THEN
+    SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
+  END IF;
+  IF f.id IS NOT NULL THEN
     PERFORM claimlock_require_path(f, s);
     PERFORM claimlock_store(s, value, value_types);
   END IF;
@@ -89,6 +118,7 @@ DECLARE
   s jsonb := step::jsonb;
   f claimlock_resumables;
   e record;
+  hidden text;
 BEGIN
   SELECT * INTO f FROM claimlock_resumables WHERE id = s->>'id' FOR UPDATE;
   SELECT * INTO e FROM claimlock_effects WHERE claim = s->>'claim' AND id = s->>'id';
@@ -96,40 +126,12 @@ BEGIN
     RETURN claimlock_replay(s, e);
   ELSIF f.id IS NULL OR claimlock_has_begun(f) THEN
     RETURN '{"action": "keep"}';
+  END IF;
+  hidden := claimlock_hidden_steps(f);
+  IF hidden IS NOT NULL THEN
+    RETURN json_build_object('action', 'discard', 'warning', hidden);
   ELSIF NOT claimlock_may_begin(f) THEN
     DELETE FROM claimlock_resumables WHERE id = f.id;
   END IF;
   RETURN '{"action": "discard"}';
-END $$;
-
--- resume: the next function that is due. Its try is counted first, because the input may crash the resumer.
-CREATE OR REPLACE FUNCTION claimlock_take(function_name text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off
-SET enable_bitmapscan = off AS $$
-DECLARE
-  f claimlock_resumables;
-  delay_ms float8;
-BEGIN
-  LOOP
-    SELECT * INTO f FROM claimlock_resumables WHERE name = function_name AND due_at < now()
-    ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
-    delay_ms := (f.step->'delay_ms')::float8;
-    IF NOT FOUND THEN
-      RETURN '{"action": "none"}';
-    ELSIF NOT claimlock_has_begun(f) THEN
-      IF claimlock_may_begin(f) THEN
-        UPDATE claimlock_resumables SET due_at = greatest(now(), claimlock_after(delay_ms)) WHERE id = f.id;
-      ELSE
-        DELETE FROM claimlock_resumables WHERE id = f.id;
-      END IF;
-    ELSIF f.give_up_at <= now() THEN
-      UPDATE claimlock_resumables SET due_at = NULL WHERE id = f.id;
-    ELSE
-      UPDATE claimlock_resumables
-      SET tries = tries + 1, due_at = least(give_up_at, claimlock_after(least(delay_ms * 2 ^ least(tries + 1, 60), 1e12)))
-      WHERE id = f.id;
-      -- A resumer may replay steps after the claim's retention, so it gets no warning about that.
-      RETURN json_build_object('action', 'run', 'input', f.input,
-        'step', f.step - 'retention_ms' || jsonb_build_object('attempt', gen_random_uuid(), 'is_resumed', true));
-    END IF;
-  END LOOP;
 END $$;

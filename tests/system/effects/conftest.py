@@ -6,6 +6,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 from database import Connection, Postgres
+from runs import HOUR, Run
 from shop import Shop
 
 # A test holds an advisory lock to stop a handler between the commit of its intent and its lease check.
@@ -64,3 +65,17 @@ def create(postgres):
         yield lambda *scripts: stack.enter_context(
             Connection.connect(postgres.create_database(*scripts), autocommit=True)
         )
+
+
+@pytest.fixture
+def start(request, step):
+    """Opens a resumable function, by default in the module's `db`."""
+
+    def start(db=None, input="{}", **changes):
+        db = db or request.getfixturevalue("db")
+        own = step("resumable:f", function="f", version=2, delay_ms=HOUR, give_up_ms=72 * HOUR) | changes
+        run = Run(db, own)
+        run.reply = db.call("open", own, input)
+        return run
+
+    return start

@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
-from database import HISTORY, SCHEMA, SCHEMA_1, fails
+from database import HISTORY, SCHEMA, SCHEMA_1, SCHEMA_2, fails
 
 SUPABASE = """
 ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, authenticated, service_role;
@@ -82,6 +82,24 @@ def test_cost_does_not_grow_with_the_table(create):
         costs.append([control, *pages(db), pages(db, "claimlock_backlog")[0]])
     control, *ratios = (large / small for small, large in zip(*costs, strict=True))
     assert max(ratios) <= 1.5 < control, costs
+
+
+@pytest.mark.parametrize("schema", [SCHEMA, SCHEMA_2], ids=["current", "control"])
+def test_late_step_reads_few_rows(create, start, schema):
+    """The session plans its statements on a small table. Unlike time, counts do not depend on the machine."""
+    db = create(schema, "ALTER TABLE claimlock_effects SET (autovacuum_enabled = off)")
+    db.execute(HISTORY, [30])
+    db.execute("ANALYZE")
+    run = start(db)
+    reads = "SELECT seq_scan, seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname ~ '_effects'"
+    for name in map(str, range(50)):
+        with db.transaction():
+            before = db.execute(reads).fetchone()
+            run.intend(name)
+            db.call("record", run.own(name), 1, "1", "")
+            scans, rows = (new - old for new, old in zip(db.execute(reads).fetchone(), before, strict=True))
+        run.done.append(name)
+    assert [scans == 0, rows < 250] == [schema == SCHEMA] * 2, (scans, rows)
 
 
 def test_once_is_a_heap_only_update(create, step):

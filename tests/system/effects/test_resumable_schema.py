@@ -2,42 +2,13 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from uuid import uuid4
 
 import pytest
-from database import DUE, SCHEMA, SCHEMA_1, fails
+from database import SCHEMA, SCHEMA_2, fails
+from runs import HOUR, Run, rows, take
 from support import until
-
-HOUR = 3_600_000
-
-
-class Run:
-    """What a client does for one run."""
-
-    def __init__(self, db, step):
-        self.db, self.step, self.done = db, step, []
-
-    def own(self, name):
-        return self.step | {
-            "id": self.step["claim"] + name,
-            "name": name,
-            "resumable": self.step["id"],
-            "done": self.done,
-        }
-
-    def once(self, name):
-        reply = self.db.once(self.own(name))
-        self.done = list(dict.fromkeys([*self.done, name]))
-        return reply["action"]
-
-    def intend(self, name, not_found=0, **changes):
-        return self.db.call("intend", self.own(name) | changes, not_found)["action"]
-
-    def close(self, result="1"):
-        return self.db.call("close", self.step | {"done": self.done}, result, "")["result"]
-
-    def fail(self):
-        return self.db.call("fail", self.step)["action"]
 
 
 @pytest.fixture
@@ -49,29 +20,6 @@ def db(create):
 def other(db):
     with db.another() as other:
         yield other
-
-
-@pytest.fixture
-def start(db, step):
-    def start(db=db, input="{}", **changes):
-        own = step("resumable:f", function="f", version=2, delay_ms=HOUR, give_up_ms=72 * HOUR) | changes
-        run = Run(db, own)
-        run.reply = db.call("open", own, input)
-        return run
-
-    return start
-
-
-def take(db):
-    """Returns a run, or None."""
-    db.execute("UPDATE claimlock_resumables SET due_at = now() WHERE due_at IS NOT NULL")
-    reply = json.loads(db.value("SELECT claimlock_take('f')"))
-    return Run(db, reply["step"]) if reply["action"] == "run" else None
-
-
-def rows(db):
-    """The numbers of stored and of listed functions."""
-    return tuple(db.value(f"SELECT count(*) FROM claimlock_{each}") for each in ("resumables", "unfinished"))
 
 
 def test_first_input_and_result_win(db, start):
@@ -121,15 +69,12 @@ def test_resumer_never_starts_the_first_step(db, start, how):
     assert start().intend("charge", 1, rerun_after_ms=HOUR) == "run"
 
 
-@pytest.mark.parametrize("by", ["operator", "rerun_after"])
-def test_input_is_kept_while_a_charge_may_be_reported(db, start, by):
+def test_input_is_kept_while_a_charge_may_be_reported(db, start):
     slow = start()
     slow.intend("charge")
-    if by == "operator":
-        db.execute("SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending")
-    db.age(slow.own("charge"))
+    db.execute("SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending")
     retry = start()
-    retry.intend("charge", 1, rerun_after_ms=HOUR)
+    retry.intend("charge")
     db.call("unsent", retry.own("charge"), 2)
     assert (retry.fail(), take(db), rows(db)) == ("discard", None, (1, 0))
     with db.transaction(force_rollback=True):
@@ -138,6 +83,36 @@ def test_input_is_kept_while_a_charge_may_be_reported(db, start, by):
         assert rows(db) == (0, 0)
     db.call("record", slow.own("charge"), 1, "1", "")
     assert take(db).intend("charge") == "replay"
+
+
+@pytest.mark.parametrize("how", ["unsent", "withdraw", "resolve_unsent"])
+@pytest.mark.parametrize("case", ["rerun", "upgraded during the rerun", "ruled out", "control"])
+def test_unsent_rerun_leaves_the_first_try_pending(create, start, how, case):
+    db = create(SCHEMA if case in ("rerun", "ruled out") else SCHEMA_2)
+    first, second = start(db), start(db)
+    first.intend("charge")
+    db.age(first.own("charge"))
+    if case == "ruled out":
+        db.execute("SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending")
+    assert second.intend("charge", 1, rerun_after_ms=HOUR, invocation="b") == "run"
+    if case.startswith("upgraded"):
+        db.execute(SCHEMA)
+    is_pending, call = case not in ("ruled out", "control"), second.own("charge") | {"invocation": "b"}
+    if how == "resolve_unsent":
+        assert db.value("SELECT claimlock_resolve_unsent(%s, 'b')", call["id"]) != is_pending
+    elif how == "withdraw":
+        db.call(how, call)
+    else:
+        with fails("55P03", "an earlier try may have been sent") if is_pending else nullcontext():
+            db.call(how, call, 2)
+    assert db.value("SELECT count(*) FROM claimlock_pending") == is_pending
+    assert second.fail() == ("keep" if is_pending else "discard")
+    if is_pending:
+        assert take(db).intend("charge") == "recover"
+        db.execute("SELECT claimlock_resolve(id, tries, NULL) FROM claimlock_pending")
+    third = start(db)
+    assert third.intend("charge") == "run"
+    db.call("unsent", third.own("charge"), 3)
 
 
 NEXT = pytest.mark.parametrize(
@@ -239,24 +214,6 @@ def test_new_first_step_restarts_the_schedule(db, start):
     assert take(db).intend("charge") == "recover"
 
 
-def test_schedule(db, other, start):
-    hours = "SELECT round(extract(epoch FROM due_at - now()) / 3600) FROM claimlock_resumables"
-    run = start()
-    db.execute("UPDATE claimlock_resumables SET due_at = now()")
-    with db.transaction():
-        run.once("a")
-        assert other.value("SELECT claimlock_take('f')::json->>'action'") == "none", "it is locked"
-    assert db.value("SELECT claimlock_take('f')::json->>'action'") == "none", "the step has postponed it"
-    assert [take(db) and db.value(hours) for _ in range(7)] == [2, 4, 8, 16, 32, 64, 72]
-    db.execute("UPDATE claimlock_resumables SET give_up_at = now()")
-    assert take(db) is None
-    start().once("a")
-    assert db.execute("SELECT done, tries, due_at FROM claimlock_unfinished").fetchall() == [({"a": 1}, 7, None)]
-    db.execute("SELECT claimlock_settle(id, NULL) FROM claimlock_unfinished")
-    assert db.value("SELECT claimlock_take('g')::json->>'action'") == "none"
-    assert take(db).once("a") == "replay"
-
-
 def test_settle(db, start):
     run = start()
     run.once("order")
@@ -316,20 +273,3 @@ def test_idle_timeout_of_a_day_is_unset(db, start, step, own, effective):
 def test_view_is_read_only(db):
     with fails("55000"):
         db.execute("DELETE FROM claimlock_unfinished")
-
-
-def test_take_does_not_grow_with_the_backlog(create):
-    """Counts pages, which unlike time do not depend on the machine."""
-    pages = []
-    for functions in (5_000, 50_000):
-        db = create(SCHEMA_1, SCHEMA)
-        # The session plans its statements while the tables are empty.
-        for _ in range(10):
-            db.execute("SELECT claimlock_take('checkout')")
-        db.execute(DUE, [functions])
-        plans = [
-            db.value("EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT claimlock_take('checkout')") for _ in range(9)
-        ]
-        pages.append(plans[-1][0]["Plan"]["Shared Hit Blocks"] + plans[-1][0]["Plan"]["Shared Read Blocks"])
-        assert db.value("SELECT sum(tries) FROM claimlock_resumables") == 9
-    assert pages[1] <= 1.5 * pages[0], pages

@@ -21,13 +21,13 @@ def test_applying_again_keeps_rows_and_newer_versions(db, step):
         # With parameters, as many migration tools send it.
         db.execute(SCHEMA, [], prepare=True)
         assert db.once(step())["result"] == "1"
-        db.execute("CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql AS 'SELECT 3'")
+        db.execute("CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql AS 'SELECT 99'")
         db.execute(SCHEMA)
-        assert db.value("SELECT claimlock_schema_version()") == 3
+        assert db.value("SELECT claimlock_schema_version()") == 99
 
 
 @pytest.mark.parametrize(
-    ("changes", "sqlstate"), [({"version": 3}, "CL013"), ({"request": "other"}, "CL010"), ({"issuer": "b"}, "CL010")]
+    ("changes", "sqlstate"), [({"version": 99}, "CL013"), ({"request": "other"}, "CL010"), ({"issuer": "b"}, "CL010")]
 )
 def test_refused_retry(db, step, changes, sqlstate):
     db.once(step(issuer="a"))

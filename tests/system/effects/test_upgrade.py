@@ -1,4 +1,4 @@
-"""The upgrade from schema 1, under clients that have only the privileges that it needed."""
+"""Upgrades of the schema, under clients that have only the privileges that the older version needed."""
 
 import threading
 import time
@@ -12,7 +12,7 @@ from support import ROOT, run, until
 
 # The role owns nothing, and may call only the functions that exist now.
 PRIVILEGES = """
-CREATE ROLE application LOGIN;
+DO 'BEGIN CREATE ROLE application LOGIN; EXCEPTION WHEN duplicate_object THEN NULL; END';
 GRANT SELECT, INSERT, UPDATE ON claimlock_effects, claimlock_fences, orders TO application;
 GRANT USAGE ON orders_id_seq TO application;
 REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC;
@@ -25,24 +25,38 @@ ALL_PENDING = (
 )
 
 
+@pytest.fixture(scope="module", params=[1, 2])
+def version(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def database_url(postgres):
-    return postgres.create_database(SCHEMA_1, ORDERS, PRIVILEGES)
+def database_url(postgres, version):
+    if version == 1:
+        return postgres.create_database(SCHEMA_1, ORDERS, PRIVILEGES)
+    functions = "GRANT SELECT, INSERT, UPDATE, DELETE ON claimlock_resumables TO application"
+    return postgres.create_database(SCHEMA_2, ORDERS, PRIVILEGES, functions)
 
 
-def test_under_load(shop, database_url, key):
+def test_under_load(shop, database_url, version, key):
     """A stalled transaction delays the upgrade, but the upgrade does not pass that delay on to payments."""
     shop.db.execute(HISTORY, [20_000])
     url = database_url.replace("postgres@", "application@")
     workers = [shop.start_worker(each, DATABASE_URL=url) for each in (["python"] if SOURCE == ROOT else SERVICES)]
-    paid, done = [], threading.Event()
+    paid, done, options = [], threading.Event(), {"runs": 1} if version == 2 else {}
 
     def buy(worker):
         while not done.is_set():
             order = uuid4().hex
-            assert worker.retry(order).json() == shop.effects(order)
+            assert worker.retry(order, **options).json() == shop.effects(order)
             paid.append(order)
             time.sleep(0.05)
+
+    def monitor():
+        """It locks a view and then its tables, which could deadlock with the upgrade."""
+        with owner.another() as db:
+            while not done.wait(0.01):
+                db.execute("TABLE claimlock_backlog" if version == 2 else "TABLE claimlock_pending")
 
     def wait_for_payments():
         target = len(paid) + 10 * len(workers)
@@ -51,9 +65,9 @@ def test_under_load(shop, database_url, key):
     with ThreadPoolExecutor(16) as threads, Connection.connect(database_url, autocommit=True) as owner:
         holds = [shop.provider.hold(key + point, point) for point in ("written", "sending")]
         try:
-            stalled = [threads.submit(workers[0].post, key + point) for point in ("written", "sending")]
+            stalled = [threads.submit(workers[0].post, key + point, **options) for point in ("written", "sending")]
             until(lambda: [hold.reached.is_set() for hold in holds], all)
-            buyers = [threads.submit(buy, worker) for worker in workers * 2]
+            buyers = [threads.submit(buy, worker) for worker in workers * 2] + [threads.submit(monitor)]
             upgrade = threads.submit(owner.execute, SCHEMA)
             wait_for_payments()
             assert not upgrade.done()
@@ -114,12 +128,13 @@ def test_large_table_is_indexed_afterwards(create):
     assert warnings == []
 
 
-def test_blocked_upgrade_changes_nothing(create):
-    db = create(SCHEMA_1)
+@pytest.mark.parametrize("version", [1, 2])
+def test_blocked_upgrade_changes_nothing(create, version):
+    db = create([SCHEMA_1, SCHEMA_2][version - 1])
     with db.another() as backup, fails("55P03", "nothing was changed"):
         backup.execute("BEGIN; SELECT FROM claimlock_effects")
         db.execute(SCHEMA.replace("failures = 60", "failures = 2"))
-    assert db.value("SELECT claimlock_schema_version()") == 1
+    assert db.value("SELECT claimlock_schema_version()") == version
 
 
 @pytest.mark.parametrize("old", [SCHEMA_1, SCHEMA_2], ids=["1", "2"])
@@ -133,4 +148,4 @@ def test_upgraded_schema_equals_a_new_one(postgres, old):
 
 
 def test_old_script_changes_nothing(create):
-    assert create(SCHEMA, SCHEMA_1).value("SELECT claimlock_schema_version()") == 2
+    assert create(SCHEMA, SCHEMA_1, SCHEMA_2).value("SELECT claimlock_schema_version()") == 3

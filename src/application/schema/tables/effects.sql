@@ -1,8 +1,8 @@
 -- One row for each step: a named use of once or call_once under a claim. A step is in one of these states:
 --   running     tries = 0, no result               once, visible only inside its transaction
 --   committed   tries = 0, with a result           once, or the result of a resumable function
---   pending     tries > 0, no result, not unsent   call_once: the latest try may have been sent
---   unsent      tries > 0, no result, unsent       call_once: the latest try had no effect, so another may start
+--   pending     tries > 0, no result, not unsent   call_once: a try may have been sent
+--   unsent      tries > 0, no result, unsent       call_once: no try has had an effect, so another may start
 --   recorded    tries > 0, with a result           call_once
 -- So "NOT unsent" selects the steps that have happened or may have.
 CREATE TABLE claimlock_effects (
@@ -16,7 +16,7 @@ CREATE TABLE claimlock_effects (
   result text,                     -- JSON
   types text,                      -- a client's record of the types that JSON would lose
   tries int NOT NULL,              -- 0 for once; otherwise the number of the call's latest try
-  unsent boolean NOT NULL DEFAULT FALSE, -- that try had no effect
+  unsent boolean NOT NULL DEFAULT FALSE, -- neither it nor an earlier try had an effect
   started_by text,                 -- the invocation of call_once, or else the attempt, that started that try
   used_by text NOT NULL,           -- the latest attempt to use the step
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -28,6 +28,9 @@ CREATE TABLE claimlock_effects (
   resumable text COLLATE "C",
   -- An operator or rerun_after has ruled out a try, which its worker never confirmed.
   presumed_unsent boolean NOT NULL DEFAULT FALSE,
+  -- The latest try started while an earlier one was pending, so its worker cannot make the call unsent.
+  -- NULL for a first try, and for a later one that an older schema started, which is then assumed to be a resend.
+  is_resend boolean,
   PRIMARY KEY (claim, id)
 );
 

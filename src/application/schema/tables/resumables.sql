@@ -3,10 +3,12 @@ CREATE TABLE claimlock_resumables (
   id text COLLATE "C" PRIMARY KEY,    -- the reference of 'resumable:NAME'
   claim text COLLATE "C" NOT NULL,
   name text NOT NULL,
-  step jsonb NOT NULL,                -- the arguments of claimlock_open, which a resumer uses in place of a claim
+  -- The arguments of claimlock_open, which a resumer uses in place of a claim. The member "is_unreported" is present from the start
+  -- of a background resumer's run until it reports a failure. As a column, it would make the upgrade lock two tables at once.
+  step jsonb NOT NULL,
   input text NOT NULL,                -- JSON
   steps text[] NOT NULL DEFAULT '{}', -- the names of the steps that were reached
-  tries int NOT NULL DEFAULT 0,       -- by resumers
+  tries int NOT NULL DEFAULT 0,       -- by resumers, except for those after which the wait was capped
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   due_at timestamptz,                 -- NULL once resumers have given up
   give_up_at timestamptz NOT NULL

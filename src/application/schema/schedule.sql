@@ -1,0 +1,84 @@
+-- When resumers run a function.
+--
+-- A background resumer gets a ticket for each run. To the client it is opaque text, and it is a JSON object with these members:
+--   id, tries   the function, and the number of this try
+--   is_alone    the function's previous run never reported, so it may have killed its process
+--   new_until   until then the run counts as new; a run that is alone and any other run do not start beside each other while new
+
+-- The next function that is due. Its try is counted first, because the input may crash the resumer.
+-- Both parameters are JSON arrays of strings. "running" has the tickets of a background resumer's runs, and is NULL for resume.
+CREATE OR REPLACE FUNCTION claimlock_take_any(function_names text, running text) RETURNS text LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+  names text[] := array(SELECT jsonb_array_elements_text(function_names::jsonb));
+  running_ids text[];
+  has_new_run boolean;
+  has_lone_run boolean;
+  f claimlock_resumables;
+  delay_ms float8;
+  wait_ms float8;
+  is_alone boolean;
+  hidden text;
+  warning text;
+BEGIN
+  SELECT coalesce(array_agg(t.id), '{}'), bool_or(t.new_until > now()), bool_or(t.new_until > now() AND t.is_alone)
+  INTO running_ids, has_new_run, has_lone_run
+  FROM jsonb_array_elements_text(running::jsonb) AS ticket,
+    jsonb_to_record(ticket::jsonb) AS t (id text, is_alone boolean, new_until timestamptz);
+  WHILE has_lone_run IS NOT TRUE LOOP
+    SELECT due.* INTO f FROM unnest(names) AS function_name, LATERAL (
+      SELECT * FROM claimlock_resumables WHERE name = function_name AND due_at < now() AND id <> ALL (running_ids)
+      ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED
+    ) AS due ORDER BY due.due_at LIMIT 1;
+    EXIT WHEN NOT FOUND;
+    delay_ms := (f.step->'delay_ms')::float8;
+    IF NOT claimlock_has_begun(f) THEN
+      hidden := claimlock_hidden_steps(f);
+      warning := coalesce(warning, hidden);
+      IF hidden IS NULL AND NOT claimlock_may_begin(f) THEN
+        DELETE FROM claimlock_resumables WHERE id = f.id;
+      ELSE
+        UPDATE claimlock_resumables SET due_at = CASE WHEN give_up_at > now() THEN greatest(now(), claimlock_after(delay_ms)) END
+        WHERE id = f.id;
+      END IF;
+    ELSIF f.give_up_at <= now() THEN
+      UPDATE claimlock_resumables SET due_at = NULL WHERE id = f.id;
+    ELSE
+      is_alone := running IS NOT NULL AND f.step->'is_unreported' IS NOT NULL;
+      EXIT WHEN is_alone AND has_new_run;
+      -- The jitter separates slow functions that have died together.
+      wait_ms := least(delay_ms * 2 ^ least(f.tries + 1, 60) * CASE WHEN is_alone THEN 1 + random() / 4 ELSE 1 END, 1e12);
+      UPDATE claimlock_resumables SET tries = tries + 1, due_at = least(give_up_at, claimlock_after(wait_ms)),
+        step = CASE WHEN running IS NULL THEN step ELSE step || '{"is_unreported": true}' END
+      WHERE id = f.id;
+      -- A resumer may replay steps after the claim's retention, so it gets no warning about that.
+      RETURN json_build_object('action', 'run', 'input', f.input, 'warning', warning,
+        'step', f.step - '{retention_ms,is_unreported}'::text[] || jsonb_build_object('attempt', gen_random_uuid(), 'is_resumed', true),
+        'ticket', json_build_object('id', f.id, 'tries', f.tries + 1, 'is_alone', is_alone,
+          'new_until', claimlock_after(least(greatest(delay_ms, 1000), 10000)))::text);
+    END IF;
+  END LOOP;
+  RETURN json_strip_nulls(json_build_object('action', 'none', 'warning', warning));
+END $$;
+
+-- resume, for one name.
+CREATE OR REPLACE FUNCTION claimlock_take(function_name text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off
+SET enable_bitmapscan = off AS $$
+BEGIN
+  RETURN claimlock_take_any(json_build_array(function_name)::text, NULL);
+END $$;
+
+-- A background resumer, after a run has failed. The process has survived it, so the wait can be capped.
+-- A capped try is not counted, or resume would double its own wait for each. It changes nothing once a later try has started.
+CREATE OR REPLACE FUNCTION claimlock_postpone(ticket text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
+SET enable_seqscan = off AS $$
+DECLARE
+  t jsonb := ticket::jsonb;
+  latest timestamptz := clock_timestamp() + interval '10 minutes';
+BEGIN
+  UPDATE claimlock_resumables SET step = step - 'is_unreported',
+    tries = CASE WHEN due_at > latest THEN greatest(tries - 1, 1) ELSE tries END,
+    due_at = least(give_up_at, greatest(claimlock_after((step->'delay_ms')::float8), least(due_at, latest)))
+  WHERE id = t->>'id' AND tries = (t->'tries')::int AND due_at IS NOT NULL;
+  RETURN '{}';
+END $$;
