@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -15,7 +16,7 @@ from fastapi.responses import JSONResponse
 from psycopg import AsyncConnection
 from psycopg_pool import AsyncConnectionPool
 
-from claimlock import NOT_FOUND, AsyncClaimlock, AsyncSteps, CallPending, NoEffect, Resumable
+from claimlock import NOT_FOUND, AsyncClaimlock, AsyncResumer, AsyncSteps, CallPending, NoEffect, Resumable
 from claimlock.asgi import AsyncHandle, IdempotencyMiddleware
 from claimlock.http import Event
 from orders_server import serve_asgi
@@ -160,7 +161,19 @@ async def checkout(request: Request) -> JSONResponse:
     return JSONResponse(results, int(headers.get("X-Status", 201)))
 
 
-app = FastAPI()
+resumer = AsyncResumer(pool, [resumable], stop_timeout=int(os.environ.get("STOP_TIMEOUT_MS", 0)) / 1000)
+
+
+@asynccontextmanager
+async def resuming(app: FastAPI) -> AsyncIterator[None]:
+    if "STOP_TIMEOUT_MS" in os.environ:
+        await pool.open()
+        resumer.start()
+    yield
+
+
+app = FastAPI(lifespan=resuming)
+app.post("/stop")(resumer.stop)
 
 
 @app.post("/resume")
@@ -171,4 +184,4 @@ async def resume() -> dict[str, int]:
 
 if __name__ == "__main__":
     app.mount("/", protected)
-    serve_asgi(app)
+    serve_asgi(app, has_lifespan=True)

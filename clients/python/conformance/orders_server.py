@@ -41,12 +41,14 @@ def timed_wsgi(app: Any) -> Any:
     return serve
 
 
-def serve_asgi(app: Any) -> None:
+def serve_asgi(app: Any, *, has_lifespan: bool = False) -> None:
     import uvicorn
 
     listener = socket.create_server(("127.0.0.1", int(os.environ.get("PORT", "0"))), backlog=512)
     announce(listener.getsockname()[1])
-    config = uvicorn.Config(timed_asgi(app), log_level="warning", access_log=False, lifespan="off")
+    config = uvicorn.Config(
+        timed_asgi(app), log_level="warning", access_log=False, lifespan="on" if has_lifespan else "off"
+    )
     asyncio.run(uvicorn.Server(config).serve(sockets=[listener]))
 
 

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 import threading
-from contextlib import asynccontextmanager, suppress
+import time
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import make_dataclass
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
 pytest.importorskip("psycopg")
 
+import django.db
 import psycopg
+import pydantic
 from celery import Celery
+from psycopg_pool import ConnectionPool
 
-from claimlock import CallPending, Request, Resumable, Resumed, UsageError
+from claimlock import AsyncResumer, CallPending, ClaimlockError, Request, Resumable, Resumed, Resumer, UsageError
 from claimlock._core.effects.coroutines import block
 from claimlock._core.util.deferred import resolve
+from claimlock._values import results
+from claimlock.testing import rehearse
 
-from .test_step_drivers import RESULT, anyio_backend, app, db, entered, with_django  # noqa: F401
+from .test_step_drivers import INSERT, RESULT, anyio_backend, app, db, with_django  # noqa: F401
+from .test_step_faults import POOLS, opened
 from .test_step_recipes import BLOCKS
 
 # ruff: noqa: F811
@@ -112,6 +121,7 @@ def test_one_shot_resumer_reports_its_withdrawal(interrupted, postgres, name):
 import claimlock, psycopg, sys
 db = psycopg.connect(sys.argv[1], autocommit=True)
 class Unreachable:
+    is_pool = True
     def query_text(self, statement, parameters): raise ConnectionError
 def function(steps, _):
     for name, source in ("charge", db), ("receipt", Unreachable()):
@@ -131,21 +141,131 @@ def test_celery_recipe(interrupted, db, name):
     assert db.execute("SELECT FROM claimlock_unfinished WHERE name = %s", [name]).rowcount == 0
 
 
-@pytest.mark.parametrize("recipe", ["A thread", "An asyncio task"])
-async def test_shutdown_finishes_only_the_running_function(interrupted, postgres, db, name, recipe):
-    started, is_async = threading.Event(), "asyncio" in recipe
-    calls = await resolve((psycopg.AsyncConnection if is_async else psycopg).connect(postgres, autocommit=True))
+@pytest.mark.parametrize("kind", [*POOLS, "django"])
+async def test_resumer_finishes_the_running_functions_at_shutdown(interrupted, postgres, db, name, kind, monkeypatch):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    started, is_async = threading.Semaphore(0), kind.startswith("async")
 
     async def function(steps, _):
-        started.set()
-        await resolve(resume.call_args.kwargs["stop"].wait())
-        return await resolve(charge(steps, calls))
+        started.release()
+        await resolve((asyncio if is_async else time).sleep(0.3))
+        return await resolve(charge(steps, django.db.connections["steps"] if kind == "django" else calls))
 
-    resume = Mock(wraps=Resumable(name, function if is_async else lambda *args: block(function(*args))).resume)
-    exec(*BLOCKS[recipe], names := {"calls": calls, "checkout": Mock(resume=resume)})
-    async with entered(calls), entered(names["resuming"](None) if is_async else names["resuming"]()):
-        assert await asyncio.to_thread(started.wait, 60)
-    assert db.execute("SELECT tries FROM claimlock_unfinished WHERE name = %s", [name]).fetchall() == [(0,)]
+    async with opened(kind, postgres) as (calls, *_):
+        if kind == "django":
+            monkeypatch.setitem(django.db.connections.settings, "steps", calls.settings_dict)
+        checkout = Resumable(name, function if is_async else lambda *args: block(function(*args)))
+        exec(*BLOCKS["FastAPI" if is_async else "Run the resumer"], names := {"calls": calls, "checkout": checkout})
+        async with names["lifespan"](None) if is_async else nullcontext():
+            assert await asyncio.to_thread(lambda: all(started.acquire(timeout=60) for _ in "ab"))
+        assert is_async or names["resumer"].stop()
+    assert db.execute("SELECT FROM claimlock_unfinished WHERE name = %s", [name]).rowcount == 0
+
+
+def test_exit_waits_for_the_resumer_within_its_limit(interrupted, postgres, db, name):
+    program = """
+import claimlock, psycopg_pool, sys, threading, time
+pool, both = psycopg_pool.ConnectionPool(sys.argv[1], open=True), threading.Barrier(3)
+def function(steps, _):
+    both.wait()
+    time.sleep(0.3 if steps.key.endswith("a") else 600)
+    return steps.call_once(pool, "charge", run=str, recover=repr)
+claimlock.Resumer(pool, [claimlock.Resumable(sys.argv[2], function)], stop_timeout=5).start()
+both.wait()
+"""
+    done = subprocess.run([sys.executable, "-c", program, postgres, name], capture_output=True, text=True, timeout=120)
+    assert "has stopped waiting for 1 functions" in done.stderr
+    assert db.execute("SELECT key FROM claimlock_unfinished WHERE name = %s", [name]).fetchall() == [(name + "b",)]
+
+
+def test_refused_resumer(db):
+    executor = type("Executor", (), {"query_text": print})
+    checkout, pool = Resumable("checkout", charge), type("Pool", (executor,), {"is_pool": True})()
+    for message, use in {
+        "Connection may be a single": lambda: Resumer(db, [checkout]),
+        "is_pool = True": lambda: Resumer(executor(), [checkout]),
+        "at least one": lambda: Resumer(pool, []),
+        "its own name": lambda: Resumer(pool, [checkout, checkout]),
+        "use AsyncResumer": lambda: AsyncResumer(pool, [checkout]),
+        "concurrency": lambda: Resumer(pool, [checkout], concurrency=0),
+    }.items():
+        with pytest.raises(UsageError, match=message):
+            use()
+
+
+@pytest.mark.parametrize("form", ["discarded", "kept", "task", "awaited later"])
+async def test_step_without_await(async_claimlock_client, postgres, name, form):
+    sent, kept = [], []
+
+    async def send(steps, name):
+        async def run(_):
+            return sent.append(name)
+
+        return await steps.call_once(db, name, run=run, recover=pytest.fail)
+
+    async def function(steps, _):
+        await send(steps, "charge")
+        kept.append(steps.call_once(db, "order", run=str, recover=repr))
+        if form == "discarded":
+            kept.pop().close()
+        await send(steps, "receipt")
+        if form == "task":
+            kept.append(asyncio.create_task(kept.pop()))
+        elif form == "awaited later":
+            await kept.pop()
+
+    db, checkout = await psycopg.AsyncConnection.connect(postgres, autocommit=True), Resumable(name, function)
+    async with db, (await async_claimlock_client.begin(Request(name))).claim as claim:
+        for play in (lambda: checkout.run(claim, db, None), lambda: rehearse(checkout, None, interrupt=False)):
+            with nullcontext() if "later" in form else pytest.raises(ClaimlockError, match="'order' was never awaited"):
+                await play()
+            assert sent == ["charge"] + ["receipt"] * (form != "discarded")
+            sent.clear()
+    for each in kept:
+        await asyncio.wait([each]) if form == "task" else each.close()
+
+
+@pytest.mark.parametrize("base", ["dataclass", "pydantic"])
+@pytest.mark.parametrize("fields", ["cents note", "amount_cents"])
+@pytest.mark.parametrize("strict", [True, False])
+def test_changed_result_class(claimlock_client, db, name, base, fields, strict, caplog):
+    def define(fields):
+        if base == "pydantic":
+            return pydantic.create_model("Charge", **dict.fromkeys(fields.split(), (int, 0)))
+        return make_dataclass("Charge", [(field, int, 0) for field in fields.split()])
+
+    def function(steps, _):
+        charged = steps.call_once(db, "charge", run=lambda _: charge_class(cents=4200), recover=pytest.fail)
+        return orders.append(getattr(charged, fields.split()[0]))
+
+    charge_class, orders, checkout = define("cents"), None, Resumable(name, function, strict=strict)
+    with claimlock_client.begin(Request(name)).claim as claim, pytest.raises(CallPending):
+        checkout.run(claim, db, None)
+    charge_class, orders = define(fields), []
+    results.encode(charge_class())  # Replaces the class that this process remembers, as a new process would.
+    make_due(db, name)
+    caplog.clear()
+    is_renamed = fields == "amount_cents"
+    assert checkout.resume(db).failed == (is_renamed and strict)
+    assert (orders, "Charge.cents" in caplog.text) == (([] if strict else [0], True) if is_renamed else ([4200], False))
+
+
+@pytest.mark.parametrize("is_control", [False, True])
+def test_tenant_recipe(claimlock_client, postgres, db, name, is_control):
+    """Tenant A's process resumes B's function."""
+    for tenant in "AB":
+        db.execute(f'DROP SCHEMA IF EXISTS "{tenant}" CASCADE; CREATE SCHEMA "{tenant}" CREATE TABLE orders (key text)')
+    [recipe] = BLOCKS["A schema for each tenant"]
+    with ConnectionPool(postgres, min_size=1, kwargs={"options": '-c search_path="A",public'}, open=True) as pool:
+        names = {"calls": db, "pool": pool, "insert_order": lambda tx, id: tx.execute(INSERT, [id]).rowcount}
+        names["bank"] = Mock(**{"charge.side_effect": TimeoutError, "find.return_value": {"id": name}})
+        exec(re.sub(".*set_config.*", "", recipe) if is_control else recipe, names)
+        checkout = Resumable(name, names["place_order"])
+        with claimlock_client.begin(Request(name)).claim as claim, pytest.raises(CallPending):
+            checkout.run(claim, db, {"tenant": "B"})
+        make_due(db, name)
+        assert checkout.resume(db).finished == 1
+    assert [db.execute(f'TABLE "{tenant}".orders').rowcount for tenant in "AB"] == [is_control, not is_control]
 
 
 def test_guide(claimlock_client, db, name):

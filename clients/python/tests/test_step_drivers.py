@@ -95,7 +95,7 @@ async def with_django(url):
 
 class AsyncpgExecutor:
     def __init__(self, db):
-        self.db = db
+        self.db, self.is_pool = db, isinstance(db, asyncpg.Pool)
 
     async def query_text(self, statement, parameters):
         rows = await self.db.fetch(statement, *parameters)
@@ -514,6 +514,7 @@ def test_readme(claimlock_service, claimlock_client, postgres, name):
         names = {"client": claimlock_client, "pool": pool, "calls": calls, "bank": bank}
         names |= {"insert_order": insert, "write_report": Mock()}
         example = run_readme("Effects that happen once", claimlock_service, name, **names)
+        example["resumer"].stop()
         example["report"]()
         with pytest.raises(UsageError, match="fail_open"):
             example["handler"](None, 100)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
+import threading
 import time
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
@@ -324,6 +325,44 @@ async def test_cut_before_the_result(shop, postgres, db, kind):
             await shop.settled()
     async with opened(kind, postgres) as (source, *_):
         assert (await shop.charge(source), shop.run.call_count) == ("paid", 1)
+
+
+@pytest.mark.parametrize("kind", ["psycopg"])
+@pytest.mark.parametrize(("is_pool", "failures"), [(False, 1), (False, 2), (True, 1)])
+async def test_executor_on_the_only_connection(shop, postgres, name, is_pool, failures):
+    """The next job has an open transaction. An executor that wrongly says that it is a pool is the control."""
+    connection, errors, has_moved_on = psycopg.connect(postgres), [ConnectionError] * failures, threading.Event()
+
+    class Executor:
+        def query_text(self, statement, parameters):
+            if "record" in statement and errors:
+                raise errors.pop()
+            if threading.current_thread() is not threading.main_thread():
+                has_moved_on.wait()
+            [(value,)] = psycopg.RawCursor(connection).execute(statement, parameters)
+            connection.commit()
+            return value
+
+    Executor.is_pool = is_pool
+    with connection:
+        with pytest.raises(CallPending) if is_pool or failures > 1 else nullcontext():
+            await shop.charge(Executor())
+        connection.execute("INSERT INTO claimlock_fences VALUES (%s, '', 1)", [name])
+        has_moved_on.set()
+        await (shop.settled() if is_pool else asyncio.sleep(0.5))
+        connection.rollback()
+        assert connection.execute("SELECT FROM claimlock_fences WHERE tenant = %s", [name]).rowcount == is_pool
+
+
+@pytest.mark.parametrize("kind", ["engine"])
+async def test_engine_without_a_time_limit_stays_on_the_callers_thread(shop, postgres, kind, monkeypatch):
+    monkeypatch.setattr("claimlock._core.effects.pools._DEFAULT_STARVATION_TIMEOUT", 0.2)
+    async with opened(kind, postgres, limit=None) as (engine, hold, error):
+        threads = set()
+        sqlalchemy.event.listen(engine.pool, "checkout", lambda *_: threads.add(threading.current_thread()))
+        with hold(), pytest.raises(error, match="pool starvation"):
+            await shop.charge(engine)
+        assert (await shop.charge(engine), threads) == ("paid", {threading.current_thread()})
 
 
 @pytest.mark.parametrize("kind", ["psycopg pool", "async psycopg pool"])

@@ -19,6 +19,7 @@ from django.contrib.auth.models import Group
 from sqlalchemy import orm
 
 from claimlock import Request, UsageError
+from claimlock._core.effects.routing_guard import _warn_once
 
 # ruff: noqa: F811 (pytest finds the imported fixtures by name)
 
@@ -117,24 +118,36 @@ def test_write_to_a_second_database(claimlock_client, engines, db, name, tmp_pat
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("app", ["django"], indirect=True)
-@pytest.mark.parametrize("routed", ["every model", "one model"])
-async def test_django_router(app, routed, monkeypatch, caplog):
+@pytest.mark.parametrize(
+    ("routed", "writes", "is_atomic"),
+    [
+        ("every model", "routed", True),
+        ("every model", "routed", False),
+        ("one model", "routed", True),
+        ("every model", "routed own", True),
+        ("every model", "own routed", True),
+    ],
+)
+async def test_django_router(app, routed, writes, is_atomic, monkeypatch, caplog):
+    """An own write stands for an order through `.using()`, and a routed one for an audit row."""
+
     def db_for_write(model, **_):
         return "default" if model is Group or routed == "every model" else "steps"
 
     def work(tx):
-        return Group.objects.count(), Group.objects.create(name="routed").pk
+        for write in writes.split():
+            app.work(tx) if write == "own" else Group.objects.create(name="routed")
+        return Group.objects.count()
 
     monkeypatch.setattr(django.db.router, "routers", [SimpleNamespace(db_for_write=db_for_write)])
-    with django.db.transaction.atomic():
-        django.db.connection.cursor().execute(
-            "CREATE TABLE IF NOT EXISTS auth_group (id integer PRIMARY KEY, name text)"
-        )
-        async with app.attempt() as claim:
-            with pytest.raises(UsageError, match="'default'") if routed == "every model" else nullcontext():
-                async with app.begin() as tx:
-                    with django.db.transaction.atomic():
-                        claim.once(tx, "order", work)
-        is_written = Group.objects.filter(name="routed").exists()
-        assert is_written == ("a retry can repeat" in caplog.text) == (routed == "one model")
-        django.db.transaction.set_rollback(True)
+    _warn_once.cache_clear()
+    is_refused = (routed, writes, is_atomic) == ("every model", "routed", True)
+    django.db.connection.cursor().execute("CREATE TABLE IF NOT EXISTS auth_group (id integer PRIMARY KEY, name text)")
+    async with app.attempt() as claim:
+        with pytest.raises(UsageError, match="'default'") if is_refused else nullcontext():
+            async with app.begin() as tx:
+                with django.db.transaction.atomic() if is_atomic else nullcontext():
+                    claim.once(tx, "order", work)
+    deleted = django.db.connection.cursor().execute("DELETE FROM auth_group WHERE name = 'routed'").rowcount
+    assert deleted == ("a retry can repeat" in caplog.text) == (not is_refused)
+    assert (app.orders(), "pass once" in caplog.text) == ("own" in writes, writes == "routed" and not is_refused)

@@ -40,6 +40,7 @@ from .functions import default_async_client, default_client, idempotent, locked
 from .outcome import Done, Leader
 from .request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Request, Response
 from .resumable import AsyncSteps, Resumable, Resumed, Steps
+from .resumer import AsyncResumer, Resumer
 from .settings import Settings
 from .signals import AsyncLossSignal, LossSignal
 from .steps import NOT_FOUND, AsyncExecutor, Executor, NotFound, require_claim
@@ -54,6 +55,7 @@ __all__ = [
     "AsyncHeldLock",
     "AsyncLockGroup",
     "AsyncLossSignal",
+    "AsyncResumer",
     "AsyncSteps",
     "AsyncTerm",
     "BadSettings",
@@ -96,6 +98,7 @@ __all__ = [
     "ResponseLost",
     "Resumable",
     "Resumed",
+    "Resumer",
     "SealingKeyGone",
     "Settings",
     "Steps",

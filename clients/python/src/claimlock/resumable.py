@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from ._core.effects.coroutines import block
 from ._core.effects.database import Database
-from ._core.effects.resumable import FunctionStep, resume_next
+from ._core.effects.resumable import Definition, FunctionStep, resume_taken
 from ._core.effects.run import Run
 from ._core.transport import wire
 from ._core.util import deferred
@@ -29,7 +31,13 @@ Input = TypeVar("Input")
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 Tx = TypeVar("Tx")
+F = TypeVar("F")
 _Event = threading.Event | asyncio.Event
+
+
+def _coroutine_function(function: F) -> F:
+    """Lets retry decorators and mocks recognise a function that returns a coroutine, from Python 3.12."""
+    return cast(F, getattr(inspect, "markcoroutinefunction", lambda same: same)(function))
 
 
 class _BaseSteps:
@@ -68,13 +76,16 @@ class Steps(_BaseSteps):
 class AsyncSteps(_BaseSteps):
     """The counterpart of :class:`Steps` for an ``async def`` function."""
 
-    async def once(
+    # These are not `async def`, so that the run learns of a step that is never awaited.
+    @_coroutine_function
+    def once(
         self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
-    ) -> T:
+    ) -> Coroutine[Any, Any, T]:
         """See :meth:`Steps.once`."""
-        return cast(T, await self._run.once(tx, name, work, idle_timeout=idle_timeout))
+        return self._run.expect(name, partial(self._run.once, tx, name, work, idle_timeout=idle_timeout))
 
-    async def call_once(
+    @_coroutine_function
+    def call_once(
         self,
         db: object,
         name: str,
@@ -83,12 +94,10 @@ class AsyncSteps(_BaseSteps):
         recover: Callable[[str], Awaitable[T | NotFound]],
         rerun_after: Duration | None = None,
         starvation_timeout: Duration | None = None,
-    ) -> T:
+    ) -> Coroutine[Any, Any, T]:
         """See :meth:`Steps.call_once`."""
-        call = self._run.call_once(
-            db, name, run, recover, rerun_after=rerun_after, starvation_timeout=starvation_timeout
-        )
-        return cast(T, await call)
+        options = {"rerun_after": rerun_after, "starvation_timeout": starvation_timeout}
+        return self._run.expect(name, partial(self._run.call_once, db, name, run, recover, **options))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +109,7 @@ class Resumed:
 
 
 class Resumable(Generic[Input, R]):
-    """A function of ``(steps, input)`` whose input is stored, so that :meth:`resume` can finish it after a failure.
+    """A function of ``(steps, input)`` whose input is stored, so that a :class:`Resumer` can finish it.
 
     A resumer never starts the first step, and does start every later one, so the payment must be the first. Code
     outside steps runs again on every run. For an ``async def`` function, await :meth:`run` and :meth:`resume`.
@@ -109,6 +118,7 @@ class Resumable(Generic[Input, R]):
         name: identifies the function in the database, in every language.
         delay: how long after its latest step a function is due. The wait doubles with each try by a resumer.
         give_up_after: how long after its start resumers leave a function to an operator.
+        strict: fails the run if a stored result's class has renamed a field. Otherwise that only logs a warning.
     """
 
     def __init__(
@@ -118,6 +128,7 @@ class Resumable(Generic[Input, R]):
         *,
         delay: Duration = 60.0,
         give_up_after: Duration = 72 * 3600.0,
+        strict: bool = False,
     ) -> None:
         deferred.check_function(function, allow_async=True)
         if not (isinstance(name, str) and name):
@@ -127,7 +138,8 @@ class Resumable(Generic[Input, R]):
         self.name = name
         self._function: Callable[[Any, Input], R] = function
         self._is_async = deferred.is_async(function)
-        self._durations = {"delay_ms": wire.milliseconds(delay), "give_up_ms": wire.milliseconds(give_up_after)}
+        delay_ms, give_up_ms = wire.milliseconds(delay), wire.milliseconds(give_up_after)
+        self._definition = Definition(name, self._call, self._is_async, strict, delay_ms, give_up_ms)
 
     def run(self, claim: Claim | AsyncClaim | Handle | AsyncHandle | None, db: object, input: Input) -> R:
         """Runs the function under a claim, and returns the first result that was stored for it.
@@ -145,8 +157,7 @@ class Resumable(Generic[Input, R]):
         if not hasattr(given, "_claim"):
             raise UsageError(f"run needs a claim as its first argument, got {type(given).__name__}")
         ref = given._ref if isinstance(given, Claim | AsyncClaim) else given._use()._ref
-        step = FunctionStep(ref, f"resumable:{self.name}", is_async=self._is_async)
-        return cast(R, self._drive(step.run(db, self._call, input, {"function": self.name, **self._durations})))
+        return cast(R, self._drive(FunctionStep(ref, self._definition).run(db, input)))
 
     @overload
     def resume(  # type: ignore[overload-overlap]
@@ -169,9 +180,10 @@ class Resumable(Generic[Input, R]):
     async def _resume(self, db: Database, limit: int, stop: _Event | None) -> Resumed:
         outcomes: list[bool] = []
         while len(outcomes) < limit and not (stop and stop.is_set()):
-            if (has_finished := await resume_next(db, self.name, self._call)) is None:
+            reply = await db.commit("SELECT claimlock_take($1)", self.name)
+            if reply["action"] == "none":
                 break
-            outcomes.append(has_finished)
+            outcomes.append(await resume_taken(db, self._definition, reply))
         return Resumed(finished=outcomes.count(True), failed=outcomes.count(False))
 
     def _call(self, run: Run, input: Input) -> R:

@@ -35,8 +35,10 @@ class Executor(Protocol):
     """Adapts a PostgreSQL driver other than psycopg 3, asyncpg, SQLAlchemy and Django.
 
     For ``once`` and ``fence``, it must use the application's open transaction, and never begin or commit one. For
-    ``call_once``, it must commit each statement. After a failure, the client retries statements on it in the
-    background, from another thread or task, so it should use a pool.
+    ``call_once``, it must commit each statement.
+
+    If it takes a connection from a pool for each statement, give it the attribute ``is_pool = True``. The client then
+    retries a failed statement in the background, from another thread or task, and a resumer accepts it.
     """
 
     def query_text(self, statement: str, parameters: Sequence[str], /) -> str | None:

@@ -10,7 +10,7 @@ import dataclasses
 import enum
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Context, Decimal
 from fractions import Fraction
@@ -28,6 +28,8 @@ class Codec:
     """Rebuilds the value from its class and its dump. ``None`` if the type can be an argument but not a result."""
     identity: Callable[[Any], Any] | None = None
     """What a fingerprint compares, if that differs from the dump."""
+    renamed: Callable[[Any, Any], list[str]] = lambda cls, dump: []
+    """The dump's members that the class no longer has, if it has a new field that would get its default."""
 
 
 def find(cls: type) -> tuple[type, Codec] | None:
@@ -93,6 +95,12 @@ def _visible(value: Any, fields: dict[str, Any]) -> dict[str, Any]:
     if not fields and (getattr(value, "__dict__", None) or getattr(value, "__pydantic_private__", None)):
         raise TypeError(f"{value.__class__.__name__} has attributes, but no fields")
     return fields
+
+
+def _renamed(fields: Collection[str], stored: Collection[str]) -> list[str]:
+    # Without a new field, another member is an ordinary attribute, and is restored as one.
+    has_new_field = any(name not in stored for name in fields)
+    return [name for name in stored if name not in fields and not name.startswith("_")] if has_new_field else []
 
 
 def _load_record(cls: Any, state: dict[str, Any]) -> Any:
@@ -164,7 +172,10 @@ _MAPPING = Codec(dict, None)
 _ENUM = Codec(lambda member: member.value, _construct)
 _NAMED_TUPLE = Codec(list, lambda cls, items: cls._make(items))
 _RECORD = Codec(
-    lambda value: getattr(value, "__dict__", {}) | _fields(value), _load_record, lambda it: _visible(it, _fields(it))
+    lambda value: getattr(value, "__dict__", {}) | _fields(value),
+    _load_record,
+    lambda value: _visible(value, _fields(value)),
+    lambda cls, state: _renamed(_field_names(cls), state),
 )
 _SQLALCHEMY_MODEL = Codec(lambda model: _primary_key(model, sys.modules["sqlalchemy"].inspect(model).identity), None)
 MULTI_DICT = Codec(lambda form: dict(form.lists()), None)
@@ -198,7 +209,12 @@ _FAMILIES: dict[str, Codec] = {
     "pathlib.PurePath": _TEXT,
     "ipaddress._IPAddressBase": _TEXT,
     "bson.ObjectId": _TEXT,
-    "pydantic.BaseModel": Codec(lambda model: model.__getstate__(), _load_pydantic, _pydantic_fields),
+    "pydantic.BaseModel": Codec(
+        lambda model: model.__getstate__(),
+        _load_pydantic,
+        _pydantic_fields,
+        lambda cls, state: _renamed(cls.model_fields, state["__dict__"]),
+    ),
     "pydantic._BaseUrl": _TEXT,
     "pydantic_core.Url": _TEXT,
     "pydantic._SecretBase": Codec(lambda secret: secret.get_secret_value(), None),

@@ -50,14 +50,17 @@ def has_types(response: Response) -> bool:
     return response.status == 0 and any(name == TYPES_HEADER for name, _ in response.headers)
 
 
-def decode(response: Response) -> Any:
-    """The stored value, or the response itself if it does not hold one."""
+def decode(response: Response, renamed: list[str] | None = None) -> Any:
+    """The stored value, or the response itself if it does not hold one.
+
+    ``renamed`` receives each stored member that its class seems to have replaced with another.
+    """
     if not has_types(response):
         is_json = response.status == 0 and tuple(response.headers) == (JSON_HEADER,)
         return json.loads(response.body) if is_json else response
     try:
         shape = json.loads(zlib.decompress(base64.b64decode(dict(response.headers)[TYPES_HEADER])))
-        return _join(json.loads(response.body), shape)
+        return _join(json.loads(response.body), shape, [] if renamed is None else renamed)
     except Exception as error:
         raise ResponseGone(f"the work is done, but its stored result cannot be restored: {error}") from error
 
@@ -104,20 +107,20 @@ def _split_dict(value: dict[Any, Any]) -> tuple[Any, Any]:
     return data, None if all(shape == [True, None, None] for shape in shapes) else ["dict", shapes]
 
 
-def _join(data: Any, shape: Any) -> Any:
+def _join(data: Any, shape: Any, renamed: list[str]) -> Any:
     if shape is None:
         return data
     kind, inner, *is_builtin = shape
     if kind == "float":
         return float(data)
     if kind == "list":
-        return [_join(*part) for part in zip(data, inner, strict=True)]
+        return [_join(item, item_shape, renamed) for item, item_shape in zip(data, inner, strict=True)]
     if kind == "dict":
         return {
-            _join(name if is_text else json.loads(name), key_shape): _join(item, item_shape)
+            _join(name if is_text else json.loads(name), key_shape, renamed): _join(item, item_shape, renamed)
             for (name, item), (is_text, key_shape, item_shape) in zip(data.items(), inner, strict=True)
         }
-    dump = _join(data, inner)
+    dump = _join(data, inner, renamed)
     try:
         found = codecs.find(_loaded_class(kind))
     except LookupError:
@@ -126,6 +129,7 @@ def _join(data: Any, shape: Any) -> Any:
         return tuple(dump) if isinstance(dump, list) else dump
     if found is None or found[1].load is None:
         raise TypeError(f"unsupported type {kind}")
+    renamed += [f"{found[0].__name__}.{name}" for name in found[1].renamed(found[0], dump)]
     return found[1].load(found[0], dump)
 
 

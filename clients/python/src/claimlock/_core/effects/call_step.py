@@ -21,7 +21,7 @@ from .coroutines import linger, sleep, spawn
 from .database import DEADLOCK_TIMEOUT, GRACE, LOCK_NOT_AVAILABLE, Database, is_transient
 from .late_writes import LateWrite
 from .step_log import RETRY_AFTER
-from .steps import Step, decode, encode, to_arguments
+from .steps import Step, encode, to_arguments
 
 # In seconds.
 _RECORD_FOR = 10.0
@@ -90,7 +90,7 @@ class CallStep(Step):
             if reply["may_rerun"]:
                 reply = await self._db.isolate(self._intend(reply["tries"]))
         if reply["action"] == "replay":
-            return decode(reply["result"], reply["types"])
+            return self._decode(reply)
         if reply["action"] == "run":
             return await self._record(self._tries, await self._run(run))
         raise self._pending("the provider has no record of it yet")
@@ -177,7 +177,7 @@ class CallStep(Step):
         with self._pending_on_failure():
             try:
                 reply = await self._db.isolate(self._send_result(statement))
-                return decode(reply["result"], reply["types"])
+                return self._decode(reply)
             except BaseException as error:
                 if is_transient(error) and not self._is_recorded:
                     LateWrite(self._claim.connection, self._reference, statement).retry_in_background(self._db)
@@ -189,17 +189,22 @@ class CallStep(Step):
 
     async def _send_result(self, statement: tuple[str, ...]) -> Any:
         pauses, deadline = completion_retry.backoff(_RECORD_BACKOFF), monotonic() + _RECORD_FOR
+        # An executor may reconnect. Without a background retry, this is its last chance.
+        has_extra_try = self._db.driver.is_executor and not self._db.driver.spare
         while True:
             requested_at = monotonic()
             try:
-                async with self._db.connect(DEADLOCK_TIMEOUT) as connection:
+                async with self._db.connect(None, DEADLOCK_TIMEOUT) as connection:
                     deadline += monotonic() - requested_at
                     reply = await connection.query(*statement)
                     self._is_recorded = True
                     return reply
             except Exception as error:
-                may_retry = self._db.driver.pool and is_transient(error) and drivers.is_database_error(error)
-                if not may_retry or monotonic() > deadline:
+                may_retry = is_transient(error) and drivers.is_database_error(error)
+                if may_retry and has_extra_try:
+                    has_extra_try = False
+                    continue
+                if not (may_retry and self._db.driver.pool) or monotonic() > deadline:
                     raise
             await sleep(next(pauses), is_async=self._is_async)
 

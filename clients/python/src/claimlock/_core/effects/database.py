@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import json
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from typing import Any, TypeVar
 
 from ...errors import ClaimlockError, InFlight, LeaseLost, Loss, LossReason, Mismatch, UsageError
 from ..util import deferred
 from . import drivers
 from .coroutines import block, linger, spawn
+from .pools import Pool, release
 from .step_log import RETRY_AFTER
 
 T = TypeVar("T")
@@ -43,28 +42,9 @@ class Database:
         value = function(*args)
         return await deferred.resolve(value) if self.driver.is_async else value
 
-    @asynccontextmanager
-    async def connect(self, starvation_timeout: float | None) -> AsyncIterator[Database]:
-        """A pool's statements need this. Each of them is committed."""
-        if self.driver.pool is None:
-            yield self
-            return
-        pool, connected = self.driver.pool(self.source), copy.copy(self)
-        async with pool.connection(starvation_timeout, is_async=self.driver.is_async) as connected.source:
-            if not pool.is_in_transaction(connected.source):
-                yield connected
-                return
-        # What the application has set up ends with the first commit, so each statement takes its own connection.
-        connected.source = partial(pool.connection, starvation_timeout, is_async=self.driver.is_async)
-        connected.driver = replace(self.driver, query=self._query_on_own_connection)
-        yield connected
-
-    def _query_on_own_connection(self, take: Callable[[], Any], statement: str, parameters: Sequence[str]) -> Any:
-        async def send() -> Any:
-            async with take() as connection:
-                return await self.invoke(self.driver.query, connection, statement, parameters)
-
-        return send() if self.driver.is_async else block(send())
+    def connect(self, starvation_timeout: float | None, default: float | None = None) -> _Connected:
+        """A pool's statements need this context manager. Each of them is committed. See ``Pool.acquire``."""
+        return _Connected(self, starvation_timeout, default)
 
     async def query(self, statement: str, *parameters: str, is_step: bool = True) -> Any:
         try:
@@ -106,6 +86,49 @@ class Database:
             task.cancel()
             raise
         return task.result()
+
+
+class _Connected:
+    """A class, because a generator-based context manager would add to the cost of every statement."""
+
+    _manager: Any = None
+
+    def __init__(self, db: Database, *timeouts: float | None) -> None:
+        self._db, self._timeouts, self._is_async = db, timeouts, db.driver.is_async
+
+    async def __aenter__(self) -> Database:
+        db = self._db
+        if db.driver.pool is None:
+            return db
+        pool, connected = db.driver.pool(db.source), Database.__new__(Database)
+        connected.driver, connected.source = db.driver, await self._acquire(pool)
+        try:
+            if not pool.is_in_transaction(connected.source):
+                return connected
+        except BaseException as error:
+            await self.__aexit__(None, error, None)
+            raise
+        # What the application has set up ends with the first commit, so each statement takes its own connection.
+        await self.__aexit__(None, None, None)
+        connected.driver, connected.source = replace(db.driver, query=self._query_on_own_connection), pool
+        return connected
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        manager, self._manager = self._manager, None
+        if manager is not None:
+            await release(manager, error, is_async=self._is_async)
+
+    async def _acquire(self, pool: Pool) -> Any:
+        connection, self._manager = await pool.acquire(*self._timeouts, is_async=self._is_async)
+        return connection
+
+    def _query_on_own_connection(self, pool: Pool, statement: str, parameters: Sequence[str]) -> Any:
+        async def send() -> Any:
+            async with AsyncExitStack() as held:
+                held.push_async_exit(self.__aexit__)
+                return await self._db.invoke(self._db.driver.query, await self._acquire(pool), statement, parameters)
+
+        return send() if self._is_async else block(send())
 
 
 def is_transient(error: BaseException) -> bool:

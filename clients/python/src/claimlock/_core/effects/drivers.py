@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from typing import Any
 
@@ -29,6 +30,7 @@ class Driver:
     """Returns a database for late writes. A single connection has none, because it belongs to the handler."""
     is_session: bool = False
     """Whether writes are buffered until ``flush()``."""
+    is_executor: bool = False
 
 
 def find(db: object, *, is_async: bool, needs_transaction: bool) -> Driver:
@@ -45,7 +47,33 @@ def find(db: object, *, is_async: bool, needs_transaction: bool) -> Driver:
         raise UsageError(f"{cls.__name__} needs the {kind} API: use {switch}() on the client or the request's handle")
     if driver.pool and needs_transaction:
         raise UsageError(f"once and fence need an open transaction, but {cls.__name__} is a pool")
+    if driver.is_executor and getattr(db, "is_pool", False) is True:
+        return replace(driver, spare=_itself)
+    if driver.pool is SqlalchemyPool and SqlalchemyPool.is_single_connection(db):
+        return replace(driver, spare=None)
     return driver
+
+
+def shared(db: Any, *, is_async: bool) -> object:
+    """What several threads or tasks can use at once in place of ``db``. Raises ``UsageError`` for a connection."""
+    spare = find(db, is_async=is_async, needs_transaction=False).spare
+    if spare is _DjangoSpare:
+        from django.db import connections
+        from django.utils.connection import ConnectionProxy
+
+        return ConnectionProxy(connections, db.alias)
+    if spare is None:
+        raise UsageError(
+            f"a resumer needs a pool, but {type(db).__name__} may be a single connection; "
+            "an executor that uses a pool needs the attribute is_pool = True"
+        )
+    return db
+
+
+def close_thread_connections() -> None:
+    """Django opens connections for each thread, and closes them only at the end of a request."""
+    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        sys.modules["django.db"].connections.close_all()
 
 
 def diagnose(error: BaseException) -> tuple[str, str]:
@@ -74,7 +102,7 @@ def _driver_of(cls: type) -> Driver | None:
     if query := getattr(cls, "query_text", None):
         is_async = deferred.is_async(query)
         guard = ExecutorGuard if is_async else RollbackGuard
-        return Driver(lambda db, *args: db.query_text(*args), guard, is_async=is_async, spare=_itself)
+        return Driver(lambda db, *args: db.query_text(*args), guard, is_async=is_async, is_executor=True)
     names = (f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
     return next((_DRIVERS[name] for name in names if name in _DRIVERS), None)
 

@@ -67,7 +67,7 @@ class LateWrite:
     async def send(self, db: Database) -> None:
         """Tries once. Raises only a cancellation or an interrupt."""
         try:
-            async with db.connect(DEADLOCK_TIMEOUT) as connection:
+            async with db.connect(None, DEADLOCK_TIMEOUT) as connection:
                 await connection.query(*self._statement)
             self.finish()
         except Exception as error:
@@ -108,7 +108,7 @@ class LateWrite:
         if self.is_done or self.is_retried:
             return
         if db.driver.spare is None:
-            return self._report("call_once was given a single connection, not a pool")
+            return self._report("call_once was given a single connection, or an executor without is_pool = True")
         is_async = db.driver.is_async
         self._db = Database(db.driver.spare(db.source), is_async=is_async)
         # An executor or a pool's listener may choose its tenant by a context variable.

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
+import sys
 import threading
+import time
 import weakref
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -46,27 +46,49 @@ class Pool:
         """Whether the pool is waiting for the database, and not for the holders of its connections."""
         raise NotImplementedError
 
+    def is_full(self) -> bool:
+        """Whether a request would wait for a holder. Only a blocking pool needs this."""
+        raise NotImplementedError
+
     def is_in_transaction(self, connection: Any) -> bool:
         """Whether the application's hook has begun a transaction on it, as for a tenant's ``SET LOCAL``."""
         return False
 
-    @asynccontextmanager
-    async def connection(self, timeout: float | None, *, is_async: bool) -> AsyncIterator[Any]:
-        """Raises the pool's own timeout error, with a different message, after ``timeout`` seconds of starvation."""
-        if timeout is None:
-            timeout = _DEFAULT_STARVATION_TIMEOUT if self.limit is None else self.limit
-        connection, held = await self._wait(timeout, is_async)
-        async with held:
-            yield connection
+    async def acquire(self, timeout: float | None, default: float | None, *, is_async: bool) -> tuple[Any, Any]:
+        """Returns a connection, and the context manager to exit afterwards.
 
-    async def _wait(self, timeout: float, is_async: bool) -> tuple[Any, AsyncExitStack]:
+        After ``timeout`` seconds of starvation, it raises the pool's own timeout error, with a different message.
+        Without that option of the application, ``default`` or else the pool's own limit applies.
+        """
+        seconds = timeout or default or (_DEFAULT_STARVATION_TIMEOUT if self.limit is None else self.limit)
+        is_inline = self.limit is not None and self.limit <= seconds
+        if not (is_inline or is_async or timeout):
+            # The pool's hooks may read thread-local state, so only the option moves them to another thread.
+            self._wait_for_progress(seconds)
+            is_inline = True
+        return await self._wait(seconds, is_inline, is_async)
+
+    def _wait_for_progress(self, timeout: float) -> None:
+        deadline = monotonic() + timeout
+        while self.is_full() and not self.has_moved():
+            if monotonic() > deadline:
+                raise self._starved(timeout)
+            time.sleep(_TICK)
+
+    def _starved(self, timeout: float) -> Exception:
+        return self.timeout_error(
+            f"pool starvation: no connection was taken or returned for {timeout:g} s, as when every "
+            "handler holds one and waits for another; give call_once a separate pool"
+        )
+
+    async def _wait(self, timeout: float, is_inline: bool, is_async: bool) -> tuple[Any, Any]:
         request: _Request | None = None
         moved_at = monotonic()
         try:
             while True:
                 timed_out = None
                 try:
-                    if self.limit is not None and self.limit <= timeout:
+                    if is_inline:
                         return await self.take(is_async)
                     request = request or _Request(self, is_async)
                     if await request.wait(timeout / 4):
@@ -82,18 +104,23 @@ class Pool:
                         raise timed_out
                     moved_at = monotonic()
                 elif monotonic() - moved_at >= timeout:
-                    raise self.timeout_error(
-                        f"pool starvation: no connection was taken or returned for {timeout:g} s, as when every "
-                        "handler holds one and waits for another; give call_once a separate pool"
-                    ) from timed_out
+                    raise self._starved(timeout) from timed_out
         finally:
             if request:
                 request.abandon()
 
-    async def take(self, is_async: bool) -> tuple[Any, AsyncExitStack]:
-        """A connection, and the stack that releases it."""
-        held, manager = AsyncExitStack(), self.open()
-        return await held.enter_async_context(manager) if is_async else held.enter_context(manager), held
+    async def take(self, is_async: bool) -> tuple[Any, Any]:
+        manager = self.open()
+        return await manager.__aenter__() if is_async else manager.__enter__(), manager
+
+
+async def release(manager: Any, error: BaseException | None, *, is_async: bool) -> None:
+    """Returns a connection to its pool. This is much cheaper than an ``AsyncExitStack``."""
+    details = (type(error), error, error.__traceback__) if error else (None, None, None)
+    if is_async:
+        await manager.__aexit__(*details)
+    else:
+        manager.__exit__(*details)
 
 
 class _Request:
@@ -124,9 +151,9 @@ class _Request:
             concurrent.futures.wait([self._future], timeout=min(seconds, threading.TIMEOUT_MAX))
         return bool(self._future.done())
 
-    def result(self) -> tuple[Any, AsyncExitStack]:
-        connection, held = self._future.result()
-        return connection, held
+    def result(self) -> tuple[Any, Any]:
+        connection, manager = self._future.result()
+        return connection, manager
 
     def abandon(self) -> None:
         """A connection that still arrives is released unused."""
@@ -135,16 +162,14 @@ class _Request:
 
     def _release(self, future: Any) -> None:
         if not future.cancelled() and future.exception() is None:
-            (spawn if self._is_async else block)(self.result()[1].aclose())
+            (spawn if self._is_async else block)(release(self.result()[1], None, is_async=self._is_async))
 
 
 class PsycopgPool(Pool):
     def __init__(self, source: Any) -> None:
-        from psycopg_pool import PoolTimeout
-
         super().__init__(source)
-        self.limit, self.timeout_error = source.timeout, PoolTimeout
-        self._seen = _counters.setdefault(source, Counter())
+        self.limit, self.timeout_error = source.timeout, sys.modules["psycopg_pool"].PoolTimeout
+        self._seen = _counters.get(source) or _counters.setdefault(source, Counter())
         self._served = self._observe()
 
     def open(self) -> Any:
@@ -152,13 +177,17 @@ class PsycopgPool(Pool):
 
     def _observe(self) -> int:
         """Returns the number of requests served, and notes whether the latest attempt to connect has failed."""
-        stats, seen = Counter(self._source.get_stats()), self._seen
-        failed = stats["connections_errors"]
-        opened = stats["connections_num"] - failed
+        stats, seen = self._source.get_stats(), self._seen
+        # A counter is missing until it is first incremented.
+        failed = stats.get("connections_errors", 0)
+        opened = stats.get("connections_num", 0) - failed
         if opened > seen["opened"] or failed > seen["failed"]:
             seen["is_failing"] = opened <= seen["opened"]
         seen["opened"], seen["failed"], seen["spare"] = opened, failed, stats["pool_max"] - stats["pool_size"]
-        return stats["requests_num"] - stats["requests_errors"] - stats["requests_waiting"]
+        return int(stats.get("requests_num", 0) - stats.get("requests_errors", 0) - stats["requests_waiting"])
+
+    def is_full(self) -> bool:
+        return self._source.get_stats()["pool_available"] == 0 and not self.is_connecting()
 
     def has_moved(self) -> bool:
         before, self._served = self._served, self._observe()
@@ -187,6 +216,17 @@ class SqlalchemyPool(Pool):
             # of "checkout" often wait for a statement.
             event.listen(pool, "checkin", lambda *_: seen.update(moves=1))
         self._moves = seen["moves"]
+
+    @staticmethod
+    def is_single_connection(engine: Any) -> bool:
+        from sqlalchemy import StaticPool
+
+        return isinstance(engine.pool, StaticPool)
+
+    def is_full(self) -> bool:
+        pool = self._source.pool
+        # No public API returns max_overflow.
+        return bool(pool._max_overflow >= 0 and pool.checkedout() >= pool.size() + pool._max_overflow)
 
     def open(self) -> Any:
         return self._source.connect()

@@ -4,43 +4,58 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from dataclasses import dataclass
 from typing import Any
 
 from ...errors import CallPending, LeaseLost, UsageError
-from ..handles import ClaimCore, step_reference
+from ..handles import ClaimCore, HandleRef, step_reference
 from . import late_writes
 from .call_step import CallStep
 from .database import Database
 from .run import Function, Run, encode_input
 from .step_log import RETRY_AFTER, StepLog, Use
-from .steps import Step, decode, to_arguments
+from .steps import Step, to_arguments
 
 _SCHEMA_VERSION = 2
 
 _log = logging.getLogger("claimlock")
 
 
+@dataclass(frozen=True)
+class Definition:
+    """A resumable function's code and options."""
+
+    name: str
+    function: Function
+    is_async: bool
+    is_strict: bool
+    delay_ms: int
+    give_up_ms: int
+
+
 class StoredRun(Run):
     """A run whose steps are in the database. To them, it takes the place of a claim and of its ``HandleRef``."""
 
-    def __init__(self, fields: dict[str, Any], claim: ClaimCore | None, *, is_async: bool) -> None:
+    def __init__(self, definition: Definition, fields: dict[str, Any], claim: ClaimCore | None) -> None:
         """``fields`` describes the function to the SQL. A resumer has no ``claim``."""
-        super().__init__(fields["id"], fields["key"], fields["scope"], is_async=is_async)
+        super().__init__(fields["id"], fields["key"], fields["scope"], is_async=definition.is_async)
+        self._function, self._is_strict = definition.function, definition.is_strict
         self._fields, self._claim = fields, claim
         self.steps = StepLog()
         self.failed_steps: list[Use] = []
 
-    async def finish(self, db: Database, function: Function, input_text: str) -> Any:
+    async def finish(self, db: Database, input_text: str) -> Any:
         """Calls the function and stores its result. Returns the reply of ``claimlock_close``."""
-        text, types, _ = await self.execute(function, input_text)
+        text, types, _ = await self.execute(self._function, input_text)
         arguments = to_arguments({**self._fields, "done": self.done})
         return await db.commit("SELECT claimlock_close($1, $2, $3)", arguments, text, types)
 
     async def _once(self, tx: Any, name: str, work: Any, **options: Any) -> Any:
-        return await Step(self, name, is_async=self.is_async).once(tx, work, **options)
+        return await Step(self, name, is_async=self.is_async, is_strict=self._is_strict).once(tx, work, **options)
 
     async def _call_once(self, db: object, name: str, run: Any, recover: Any, **options: Any) -> Any:
-        return await CallStep(self, name, is_async=self.is_async).call_once(db, run, recover, **options)
+        step = CallStep(self, name, is_async=self.is_async, is_strict=self._is_strict)
+        return await step.call_once(db, run, recover, **options)
 
     @property
     def held(self) -> StoredRun:
@@ -68,8 +83,13 @@ class StoredRun(Run):
 class FunctionStep(Step):
     """One call of ``run``. To the claim, the whole function is one step."""
 
-    async def run(self, db: object, function: Function, value: object, settings: dict[str, object]) -> Any:
-        """``settings`` has the members that a function adds to a step's description."""
+    def __init__(self, ref: HandleRef[ClaimCore], definition: Definition) -> None:
+        name = f"resumable:{definition.name}"
+        super().__init__(ref, name, is_async=definition.is_async, is_strict=definition.is_strict)
+        self._definition = definition
+
+    async def run(self, db: object, value: object) -> Any:
+        definition = self._definition
         with self:
             input_text, database = encode_input(value), Database(db, is_async=self._is_async)
             if getattr(db, "in_atomic_block", False):
@@ -77,23 +97,28 @@ class FunctionStep(Step):
                     "run cannot be inside atomic(); under ATOMIC_REQUESTS, use non_atomic_requests, "
                     "and in tests, TransactionTestCase"
                 )
-            fields = self._claim.step_fields(self.name) | settings | {"version": _SCHEMA_VERSION}
+            fields = self._claim.step_fields(self.name) | {
+                "version": _SCHEMA_VERSION,
+                "function": definition.name,
+                "delay_ms": definition.delay_ms,
+                "give_up_ms": definition.give_up_ms,
+            }
             if self._steps.functions.setdefault(self.name, fields) is not fields:
-                raise UsageError(f"this attempt has already run {settings['function']!r}, or is still running it")
+                raise UsageError(f"this attempt has already run {definition.name!r}, or is still running it")
             try:
                 reply = await database.commit("SELECT claimlock_open($1, $2)", to_arguments(fields), input_text)
                 if reply["action"] == "run":
                     self._steps.may_have_acted = True
-                    reply = await self._finish(database, function, fields, reply["input"])
-                return decode(reply["result"], reply["types"])
+                    reply = await self._finish(database, fields, reply["input"])
+                return self._decode(reply)
             except BaseException:
                 del self._steps.functions[self.name]
                 raise
 
-    async def _finish(self, db: Database, function: Function, fields: dict[str, Any], input_text: str) -> Any:
+    async def _finish(self, db: Database, fields: dict[str, Any], input_text: str) -> Any:
         assert isinstance(self._claim, ClaimCore)
         try:
-            return await StoredRun(fields, self._claim, is_async=self._is_async).finish(db, function, input_text)
+            return await StoredRun(self._definition, fields, self._claim).finish(db, input_text)
         except Exception as error:
             reply = {"action": "keep"}
             with contextlib.suppress(Exception):
@@ -109,13 +134,10 @@ class FunctionStep(Step):
             raise CallPending(message, reference=fields["id"], retry_after=RETRY_AFTER) from error
 
 
-async def resume_next(db: Database, name: str, function: Function) -> bool | None:
-    """Runs the next function that is due. Returns whether it has finished, or ``None`` if there is none."""
-    reply = await db.commit("SELECT claimlock_take($1)", name)
-    if reply["action"] == "none":
-        return None
+async def resume_taken(db: Database, definition: Definition, reply: dict[str, Any]) -> bool:
+    """Runs the function in a reply of ``claimlock_take``. Returns whether it has finished."""
     try:
-        await StoredRun(reply["step"], None, is_async=db.driver.is_async).finish(db, function, reply["input"])
+        await StoredRun(definition, reply["step"], None).finish(db, reply["input"])
     except Exception as error:
         _log.warning("resuming %s failed: %r", _describe(reply["step"]), error, exc_info=error)
         return False

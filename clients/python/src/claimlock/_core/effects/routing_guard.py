@@ -87,39 +87,57 @@ def _check_write(connection: Any, cursor: object, statement: str, *_: object) ->
 
 
 class DjangoGuard(RollbackGuard):
-    """A write through another alias may be deliberate, as for an audit log, so only a useless alias is refused."""
+    """A write through another alias may be deliberate, as for an audit log, and the step's own write may follow it.
+
+    So the step is refused only at its end: if its alias has had no use, and the other writes can still roll back.
+    """
 
     def __init__(self, tx: Any) -> None:
-        self._alias = tx.alias
+        self._tx, self._alias = tx, tx.alias
         self._wrappers = ExitStack()
+        self._written: set[str] = set()
+        self._in_transaction: set[str] = set()
 
     def __enter__(self) -> RollbackGuard:
         from django.db import connections, router
 
-        for connection in connections.all() if router.routers else ():
-            if connection.alias != self._alias:
-                self._wrappers.enter_context(connection.execute_wrapper(self._check))
+        if router.routers:
+            others = [each for each in connections.all() if each.alias != self._alias]
+            self._in_transaction = {each.alias for each in others if each.in_atomic_block}
+            for connection in (self._tx, *others):
+                self._wrappers.enter_context(connection.execute_wrapper(self._observe))
         return super().__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._wrappers.close()
         super().__exit__(kind, error, traceback)
 
-    def _check(self, execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
+    def _observe(self, execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
+        alias = context["connection"].alias
+        guards = [guard for guard in active_guards.get() if isinstance(guard, DjangoGuard)]
+        if alias == self._alias and str(sql).startswith(_FINISH):
+            self._check()
+        elif (alias == self._alias or all(guard._alias != alias for guard in guards)) and _WRITE.search(str(sql)):
+            self._written.add(alias)
+        return execute(sql, params, many, context)
+
+    def _check(self) -> None:
         from django.apps import apps
         from django.db import router
 
-        alias = context["connection"].alias
-        has_own_step = any(isinstance(guard, DjangoGuard) and guard._alias == alias for guard in active_guards.get())
-        if not has_own_step and _WRITE.search(str(sql)):
-            message = (
-                f"once's callback writes through the database alias {alias!r}, but the step is recorded through "
-                f"{self._alias!r}, so a retry can repeat the write: pass once connections[{alias!r}]"
-            )
-            if all(router.db_for_write(model) != self._alias for model in apps.get_models()):
+        if not (others := self._written - {self._alias}):
+            return
+        alias = min(others)
+        message = (
+            f"once's callback writes through the database alias {alias!r}, but the step is recorded through "
+            f"{self._alias!r}, so a retry can repeat that write"
+        )
+        if self._alias not in self._written:
+            message += f". It wrote nothing through {self._alias!r}: pass once the connection whose writes it protects"
+            is_routed = any(router.db_for_write(model) == self._alias for model in apps.get_models())
+            if not is_routed and others <= self._in_transaction:
                 raise UsageError(message)
-            _warn_once(message)
-        return execute(sql, params, many, context)
+        _warn_once(message)
 
 
 @cache

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import logging
 import threading
+import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -40,6 +41,7 @@ class Run(ABC):
         self.done: list[str] = []
         """The names of the steps that have returned."""
         self._failed: dict[str, Exception] = {}
+        self._unawaited: dict[object, tuple[str, weakref.ref[Any]]] = {}
         self._is_in_step = self._has_ended = self._has_result = False
         self._lock = threading.Lock()
 
@@ -54,12 +56,33 @@ class Run(ABC):
         finally:
             with self._lock:
                 self._has_ended, is_in_step = True, self._is_in_step
-                self._has_result = has_returned and not is_in_step and not self._failed
+                unawaited = self._unawaited_error(lambda *_: True)
+                self._has_result = has_returned and not (is_in_step or self._failed or unawaited)
         if is_in_step:
             raise UsageError("the function returned while a step was running: wait for each step")
         if self._failed:
             raise self._swallowed(*next(iter(self._failed.items())))
+        if unawaited:
+            raise unawaited
         return encode(value)
+
+    def expect(self, name: str, step: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
+        """Returns a coroutine that runs the step. Until it has, the function cannot succeed."""
+
+        async def awaited_step() -> Any:
+            del self._unawaited[token]
+            return await step()
+
+        token, coroutine = object(), awaited_step()
+        coroutine.__qualname__ = f"step {name}"  # type: ignore[attr-defined]  # For Python's own warning.
+        self._unawaited[token] = name, weakref.ref(coroutine)
+        return coroutine
+
+    def _unawaited_error(self, counts: Callable[[str, object], bool]) -> UsageError | None:
+        for name, coroutine in list(self._unawaited.values()):
+            if name not in self.done and counts(name, coroutine()):
+                return UsageError(f"step {name!r} was never awaited, so it has not happened: add `await` before it")
+        return None
 
     async def once(self, tx: Any, name: str, work: Any, **options: Any) -> Any:
         with self._step(name):
@@ -92,6 +115,9 @@ class Run(ABC):
             # This refusal is not the step's own failure, which would allow it to be used next.
             if self._failed and name not in self._failed and name not in self.done:
                 raise self._swallowed(*next(iter(self._failed.items())))
+            # A discarded coroutine can never run, and a later step must not build on it.
+            if discarded := self._unawaited_error(lambda other, coroutine: other != name and coroutine is None):
+                raise discarded
             if self._is_in_step:
                 self._failed[name] = UsageError(f"step {name!r} was used while another was running: use one at a time")
                 raise self._failed[name]

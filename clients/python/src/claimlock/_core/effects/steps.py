@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +29,8 @@ _SCHEMA_VERSION = 1
 _TYPES_PREFIX = "python:"
 _DEFERS_BODY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
+_log = logging.getLogger("claimlock")
+
 
 def to_arguments(fields: dict[str, object], **durations: Duration | None) -> str:
     fields.setdefault("version", _SCHEMA_VERSION)
@@ -48,22 +51,24 @@ def encode(value: object) -> tuple[str, str, Any]:
         raise UsageError(f"the step's result cannot be stored: {error.__cause__}; return an ID") from error
 
 
-def decode(text: str, types: str | None) -> Any:
+def decode(text: str, types: str | None, renamed: list[str] | None = None) -> Any:
     if not (types and types.startswith(_TYPES_PREFIX)):
         return json.loads(text)
     header = results.TYPES_HEADER, types.removeprefix(_TYPES_PREFIX).encode()
-    return results.decode(Response(0, (header,), text.encode()))
+    return results.decode(Response(0, (header,), text.encode()), renamed)
 
 
 class Step(Use):
     """One call of ``once``, and the base of ``CallStep`` and ``FunctionStep``."""
 
-    def __init__(self, ref: HandleRef[ClaimCore] | StoredRun, name: str, *, is_async: bool) -> None:
+    def __init__(
+        self, ref: HandleRef[ClaimCore] | StoredRun, name: str, *, is_async: bool, is_strict: bool = False
+    ) -> None:
         super().__init__(name)
         self._ref = ref
         self._claim = ref.held
         self._steps = ref.held.steps
-        self._is_async = is_async
+        self._is_async, self._is_strict = is_async, is_strict
         self._is_resolved = False
 
     def __enter__(self) -> None:
@@ -95,7 +100,7 @@ class Step(Use):
                 reply = await db.query("SELECT claimlock_begin($1)", arguments)
                 guard.verify()
                 if reply["action"] == "replay":
-                    return decode(reply["result"], reply["types"])
+                    return self._decode(reply)
                 self._check_lease()
                 self._steps.may_have_acted = True
                 self._resolve()
@@ -105,6 +110,16 @@ class Step(Use):
                 text, types, decoded = encode(value)
                 await db.query("SELECT claimlock_finish($1, $2, $3)", arguments, text, types)
                 return decoded
+
+    def _decode(self, reply: dict[str, Any]) -> Any:
+        renamed: list[str] = []
+        value = decode(reply["result"], reply["types"], renamed)
+        if renamed:
+            message = f"the stored result of {self.name!r} has the member {renamed[0]}, which its class no longer has"
+            if self._is_strict:
+                raise UsageError(f"{message}: keep a field until the functions that stored it have finished")
+            _log.warning("%s; a resumable function with strict=True refuses this", message)
+        return value
 
     def _check_callback(self, function: Callable[..., object]) -> None:
         # The full check is a tenth of once's CPU time, and an ordinary function does not need it.
