@@ -2,13 +2,13 @@
 import type { AddressInfo } from "node:net";
 import express, { type ErrorRequestHandler, type Request } from "express";
 import pg from "pg";
-import { NOT_FOUND, Resumable, type ResumableSteps, requireClaim } from "../src/effects.js";
+import { NOT_FOUND, Resumable, type ResumableSteps, Resumer, requireClaim } from "../src/effects.js";
 import { idempotency, idempotencyErrors } from "../src/express.js";
 import { CallPending, claimlock, NoEffect } from "../src/index.js";
 import { transaction } from "./transaction.js";
 
 const LEASE = 2000;
-const { DATABASE_URL, POOL_SIZE = 20, STARVATION_TIMEOUT_MS, RESUME_DELAY_MS = 2000 } = process.env;
+const { DATABASE_URL, POOL_SIZE = 20, STARVATION_TIMEOUT_MS, RESUME_DELAY_MS = 2000, STOP_TIMEOUT_MS } = process.env;
 const pool = new pg.Pool({ connectionString: DATABASE_URL, max: Number(POOL_SIZE) }).on("error", console.error);
 
 async function send(path: string, key: string, reference = ""): Promise<unknown> {
@@ -157,6 +157,10 @@ app.post("/checkout", protect, express.json(), async (req, res) => {
   }
 });
 app.post("/resume", async (_req, res) => void res.json(await checkout.resume(pool)));
+if (STOP_TIMEOUT_MS) {
+  const resumer = new Resumer(pool, [checkout], { stopTimeout: Number(STOP_TIMEOUT_MS) }).start();
+  app.post("/stop", async (_req, res) => void res.json(await resumer.stop()));
+}
 app.use(idempotencyErrors(), report);
 
 const server = app.listen(0, "127.0.0.1", () => {

@@ -304,7 +304,7 @@ export class Claimlock implements AsyncDisposable {
     }
     const limit = now() + (options.timeout ?? Number.POSITIVE_INFINITY);
     // After a timeout, the remaining leases are left to expire.
-    const drain = () => withTimeout(limit - now(), background.drain(), { keepsAlive: false });
+    const drain = () => withTimeout(limit - now(), background.drain(), { keepsAlive: true });
     await drain();
     await keepAlive.stopWork(Math.min(STOP_TIMEOUT, limit - now()));
     // The stopped work may have a result to store.

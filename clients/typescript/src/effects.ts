@@ -11,6 +11,7 @@ import type { Fence, Steps } from "./effects/types.js";
 import { invalid } from "./util/invalid-argument.js";
 
 export { Resumable, type ResumableOptions, type ResumeCounts, type ResumeOptions } from "./effects/resumable.js";
+export { Resumer, type ResumerOptions } from "./effects/resumer.js";
 export * from "./effects/types.js";
 
 declare module "./types.js" {

@@ -7,7 +7,7 @@ import { text } from "node:stream/consumers";
 import { after, before, describe, it } from "node:test";
 import { Claimlock } from "../src/index.js";
 import type { TestServer } from "../src/testing.js";
-import { PACKAGE, runScript, service, unique, until } from "./support.js";
+import { BINARY, PACKAGE, runScript, service, unique, until } from "./support.js";
 
 describe("a process", () => {
   let running: TestServer;
@@ -76,6 +76,25 @@ describe("a process", () => {
       });
     `);
     assert.deepEqual([code, err], [0, ""]);
+  });
+
+  it("exits while several completions are being retried", async () => {
+    const { code, out, err } = await run(`
+      const { startClaimlock } = await import(${JSON.stringify(`${PACKAGE}dist/src/testing.js`)});
+      const server = await startClaimlock({ binary: ${JSON.stringify(BINARY)} });
+      const client = new Claimlock({ endpoint: server.endpoint, callTimeout: 2000 });
+      let started = 0, stop;
+      const stopped = new Promise((resolve) => (stop = resolve)).then(() => server.stop());
+      const job = async (number) => {
+        if (++started === 10) stop();
+        await stopped;
+        await new Promise((resolve) => setTimeout(resolve, 200 * number));
+      };
+      const jobs = Array.from({ length: 10 }, (_, number) => client.idempotent({ key: "k" + number }, () => job(number)));
+      console.log((await Promise.allSettled(jobs)).length);
+      setTimeout(() => process.exit(3), 5000).unref();
+    `);
+    assert.deepEqual([code, out], [0, "10\n"], err);
   });
 
   it("exits after its pipelined calls", async () => {

@@ -15,6 +15,8 @@ export interface Driver {
   readonly executor: SqlExecutor;
   /** Whether it is known to be one connection, which belongs to the caller. */
   readonly isConnection: boolean;
+  /** Set for an executor that does not say that it is a pool, and so may be one connection. */
+  readonly mayBeConnection?: boolean;
 }
 
 export type PooledClient = PgDatabase & {
@@ -47,7 +49,8 @@ export function driverOf(handle: Database): Driver {
     return { kind: "Prisma", handle, executor, isConnection: !has(handle, "$connect") };
   }
   if (has(handle, "queryText")) {
-    return { kind: "executor", handle, executor: handle as SqlExecutor, isConnection: false };
+    const executor = handle as SqlExecutor;
+    return { kind: "executor", handle, executor, isConnection: false, mayBeConnection: executor.isPool !== true };
   }
   // The drivers of other databases also have `query`.
   if (has(handle, "query") && (has(handle, "escapeLiteral") || has(handle, "totalCount"))) {

@@ -102,7 +102,7 @@ export class Invocation {
         }
         if (isPoolTimeout(error)) {
           deadline += now() - queuedAt;
-        } else if (!source.isPool || now() >= deadline) {
+        } else if (source.isConnection || now() >= deadline) {
           const report = (last: unknown) =>
             warn(`the result of call ${reference} may not be recorded; a retry looks it up with recover`, last);
           lateWrites.add({ reference, send, report }, source, error);
@@ -115,12 +115,12 @@ export class Invocation {
 
   /** Marks this invocation's intent as unsent, even if that intent is still on its way. Never rejects. */
   async #withdraw(cause: unknown): Promise<void> {
-    const { reference, sql, source, lateWrites } = this.#context;
+    const { reference, sql, source, starvationTimeout, lateWrites } = this.#context;
     const send = (connection: SqlExecutor) => sql(connection, "claimlock_withdraw");
     let error = cause;
-    if (!source.mayQueue) {
+    if (!(source.mayQueue && source.isPool)) {
       try {
-        await source.use(NO_LIMIT, send);
+        await source.use(source.isPool ? NO_LIMIT : starvationTimeout, send);
         return;
       } catch (failure) {
         error = failure;

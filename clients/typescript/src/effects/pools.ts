@@ -16,6 +16,8 @@ export interface ConnectionSource {
   readonly mayQueue: boolean;
   /** Whether the client may use it after `callOnce` has ended. */
   readonly isPool: boolean;
+  /** Whether it is known to be one connection, on which a retry cannot succeed. */
+  readonly isConnection?: boolean;
   /** Runs statements on a connection. Fails without running them if the pool is starved for `timeout`. */
   use<T>(timeout: number | undefined, statements: (connection: SqlExecutor) => Promise<T>): Promise<T>;
 }
@@ -23,14 +25,14 @@ export interface ConnectionSource {
 const pgPools = new WeakMap<PgPoolHandle, PgPool>();
 const opaquePools = new WeakMap<object, OpaquePool>();
 
-export function sourceOf({ kind, handle, executor, isConnection }: Driver): ConnectionSource {
+export function sourceOf({ kind, handle, executor, isConnection, mayBeConnection }: Driver): ConnectionSource {
   if (isConnection) {
-    return { mayQueue: false, isPool: false, use: (_, statements) => statements(executor) };
+    return { mayQueue: false, isPool: false, isConnection, use: (_, statements) => statements(executor) };
   }
   if (kind === "node-postgres" && has(handle, "connect") && has(handle, "on")) {
     return pgPoolOf(handle as PgPoolHandle);
   }
-  const pool = opaquePools.get(handle) ?? new OpaquePool(kind, executor);
+  const pool = opaquePools.get(handle) ?? new OpaquePool(kind, executor, !mayBeConnection);
   opaquePools.set(handle, pool);
   return pool;
 }
@@ -113,13 +115,14 @@ class PgPool implements ConnectionSource {
  */
 class OpaquePool implements ConnectionSource {
   readonly mayQueue = true;
-  readonly isPool = true;
+  readonly isPool: boolean;
   readonly #kind: Driver["kind"];
   readonly #executor: SqlExecutor;
   #behind: PgPool | undefined;
   #lastProgress = 0;
 
-  constructor(kind: Driver["kind"], executor: SqlExecutor) {
+  constructor(kind: Driver["kind"], executor: SqlExecutor, isPool: boolean) {
+    this.isPool = isPool;
     this.#kind = kind;
     this.#executor = executor;
   }

@@ -13,13 +13,14 @@ const EXTENDED = "js:extended";
 const UNDEFINED = "js:undefined";
 
 /** @throws TypeError if a later attempt could not restore the value. */
-export async function encode<T>(value: T): Promise<{ result: string; types: string; decoded: T }> {
+export async function encode(value: unknown): Promise<{ result: string; types: string }> {
   if (value === undefined) {
-    return { result: "null", types: UNDEFINED, decoded: value };
+    return { result: "null", types: UNDEFINED };
   }
   const { text, isPlain } = stringify(value);
   const stored = { result: await text, types: isPlain ? "" : EXTENDED };
-  return { ...stored, decoded: decode(stored) };
+  decode(stored);
+  return stored;
 }
 
 /** A resumable function's input has no `types`, so that every language can read it. */

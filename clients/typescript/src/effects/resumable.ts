@@ -7,14 +7,20 @@ import { warnOfUnknown } from "../util/warnings.js";
 import { driverOf } from "./drivers.js";
 import { LateWrites } from "./late-writes.js";
 import { type ConnectionSource, NO_LIMIT, sourceOf } from "./pools.js";
-import { decode, encode, encodeInput, type Replay } from "./result.js";
+import { encode, encodeInput, type Replay } from "./result.js";
 import { runSteps } from "./run.js";
 import { bind, RESUMABLE_SCHEMA_VERSION, Sql, type StepArguments, warn } from "./sql.js";
 import { type StepContext, StepRunner } from "./steps.js";
-import type { Database, ResumableWork, Steps } from "./types.js";
+import { restore } from "./stored-value.js";
+import type { Database, Parsing, ResumableWork, Steps } from "./types.js";
 
-/** Options for a {@link Resumable}, in milliseconds. */
-export interface ResumableOptions {
+/** Options for a {@link Resumable}. Durations are in milliseconds, and `parse` is for the input. */
+export interface ResumableOptions<Input = never> extends Parsing<Input> {
+  /**
+   * Fails the run before its next step if decoding the input or a result would lose a stored member. It needs `parse`.
+   * Default: false, which only warns.
+   */
+  strict?: boolean | undefined;
   /** How long after its latest step an unfinished function is due. Each try doubles the wait. Default: 1 minute. */
   delay?: number | undefined;
   /** How long after its start resumers leave it to an operator. Default: 72 hours. */
@@ -39,28 +45,52 @@ export interface ResumeCounts {
 
 type Opened = Replay | { action: "run"; input: string };
 type Failed = Replay | { action: "keep" } | { action: "discard" };
-type Taken = { action: "none" } | { action: "run"; step: StepArguments; input: string };
+/** A reply of `claimlock_take`. */
+export type Taken = { action: "run"; step: StepArguments; input: string; ticket: string };
 
-/** A function whose input is stored with its steps, so that {@link resume} can finish it if its caller never retries. */
+/** The key of a function's {@link Internals}. It is global, because a program may load two copies of this package. */
+export const INTERNALS: unique symbol = Symbol.for("claimlock.resumable");
+
+/** What the resumer and the test kit need. */
+export interface Internals<Input> {
+  readonly delay: number;
+  readonly isStrict: boolean;
+  decodeInput(text: string): Input;
+  /** Returns whether the function has finished. It never rejects. */
+  resumeTaken(source: ConnectionSource, taken: Taken): Promise<boolean>;
+}
+
+/** A function whose input is stored with its steps, so that a {@link Resumer} can finish it. */
 export class Resumable<Input, Result> {
   /** Identifies the function in the database. */
   readonly name: string;
   /** The function's code. A resumer never starts its first step and does start every later one, so pay first. */
   readonly work: ResumableWork<Input, Result>;
+  /** @hidden */
+  readonly [INTERNALS]: Internals<Input>;
   readonly #schedule: { delay_ms: number; give_up_ms: number };
   /** Those of resumers, which have no client, and so are never closed. */
   readonly #lateWrites = new LateWrites(new BackgroundTasks(), new Cancellation(), NO_LIMIT);
 
-  constructor(name: string, work: ResumableWork<Input, Result>, options: ResumableOptions = {}) {
+  constructor(name: string, work: ResumableWork<Input, Result>, options: ResumableOptions<Input> = {}) {
     if (typeof name !== "string" || name === "") {
       throw invalid("name", "expected a string that is not empty");
     }
     checkWork(work);
-    warnOfUnknown("Resumable", options, ["delay", "giveUpAfter"]);
-    const { delay = 60_000, giveUpAfter = 72 * 3_600_000 } = options;
+    warnOfUnknown("Resumable", options, ["delay", "giveUpAfter", "strict", "parse"]);
+    const { delay = 60_000, giveUpAfter = 72 * 3_600_000, strict = false } = options;
+    if (strict && typeof options.parse !== "function") {
+      throw invalid("parse", "strict needs a function that returns the input's members, such as a Zod schema's parse");
+    }
     this.name = name;
     this.work = work;
     this.#schedule = { delay_ms: positive(delay, "delay"), give_up_ms: positive(giveUpAfter, "giveUpAfter") };
+    this[INTERNALS] = {
+      delay,
+      isStrict: strict,
+      decodeInput: (result) => restore({ result, types: null }, `input of ${JSON.stringify(name)}`, options, strict),
+      resumeTaken: (source, taken) => this.#resumeTaken(source, taken),
+    };
   }
 
   /**
@@ -86,7 +116,7 @@ export class Resumable<Input, Result> {
       const sql = bind(step);
       const opened = await source.use(undefined, (connection) => sql<Opened>(connection, "claimlock_open", text));
       if (opened.action === "replay") {
-        return decode<Result>(opened);
+        return this.#result(opened);
       }
       progress.start();
       try {
@@ -101,7 +131,7 @@ export class Resumable<Input, Result> {
         }
         if (failed.action === "replay") {
           warn(`${this.#describe(step)} failed, but already has a result, which is returned`, cause);
-          return decode<Result>(failed);
+          return this.#result(failed);
         }
         const error = new CallPending(this.name, String(context.step.id), { cause });
         error.message = `${this.#describe(step)} is pending: resume continues it, as does a retry with the same key`;
@@ -124,36 +154,45 @@ export class Resumable<Input, Result> {
     const counts = { finished: 0, failed: 0 };
     while (counts.finished + counts.failed < limit && !signal?.aborted) {
       const taken = await source.use(undefined, (connection) =>
-        new Sql(connection, {}).call<Taken>("claimlock_take", this.name),
+        new Sql(connection, {}).call<Taken | { action: "none" }>("claimlock_take", this.name),
       );
       if (taken.action === "none") {
         break;
       }
-      try {
-        await this.#finish({ step: taken.step, lateWrites: this.#lateWrites, checkLease() {} }, source, taken.input);
-        counts.finished++;
-      } catch (error) {
-        warn(`${this.#describe(taken.step)} failed when it was resumed`, error);
-        counts.failed++;
-      }
+      counts[(await this.#resumeTaken(source, taken)) ? "finished" : "failed"]++;
     }
     return counts;
+  }
+
+  async #resumeTaken(source: ConnectionSource, { step, input }: Taken): Promise<boolean> {
+    try {
+      await this.#finish({ step, lateWrites: this.#lateWrites, checkLease() {} }, source, input);
+      return true;
+    } catch (error) {
+      warn(`${this.#describe(step)} failed when it was resumed`, error);
+      return false;
+    }
   }
 
   /** Runs the function, and returns the first result that was stored. */
   async #finish(context: Omit<StepContext, "onPending">, source: ConnectionSource, input: string): Promise<Result> {
     const { step } = context;
+    const { isStrict, decodeInput } = this[INTERNALS];
     // The claim hears only of the function's outcome, so each step has a runner of its own.
     const next = (done: ReadonlySet<string>) =>
-      new StepRunner({ ...context, step: { ...step, resumable: step.id, done: [...done] }, onPending() {} });
+      new StepRunner({ ...context, isStrict, step: { ...step, resumable: step.id, done: [...done] }, onPending() {} });
     const run = await runSteps({ id: step.id, key: step.key, scope: step.scope, next }, (steps) =>
-      this.work(steps, JSON.parse(input)),
+      this.work(steps, decodeInput(input)),
     );
     const { result, types } = await encode(run.result);
     const sql = bind({ ...step, done: [...run.done] });
-    return decode(
+    return this.#result(
       await source.use(NO_LIMIT, (connection) => sql<Replay>(connection, "claimlock_close", result, types)),
     );
+  }
+
+  #result(stored: Replay): Result {
+    return restore<Result>(stored, `result of ${JSON.stringify(this.name)}`, {}, this[INTERNALS].isStrict);
   }
 
   #describe({ id }: StepArguments): string {
@@ -161,7 +200,7 @@ export class Resumable<Input, Result> {
   }
 }
 
-function positive(value: number, name: string): number {
+export function positive(value: number, name: string): number {
   if (!(Number.isFinite(value) && value > 0)) {
     throw invalid(name, `expected a positive number, got ${value}`);
   }

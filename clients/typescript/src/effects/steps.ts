@@ -9,7 +9,7 @@ import { Invocation } from "./invocation.js";
 import type { LateWrites } from "./late-writes.js";
 import { inTransaction } from "./pg-guard.js";
 import { sourceOf } from "./pools.js";
-import { decode, encode, type Replay } from "./result.js";
+import { encode, type Replay, type StoredResult } from "./result.js";
 import {
   bind,
   inFlight,
@@ -20,10 +20,12 @@ import {
   warn,
   wholeMilliseconds,
 } from "./sql.js";
+import { restore } from "./stored-value.js";
 import {
   type Database,
   type ExternalCall,
   NOT_FOUND,
+  type Parsing,
   type SqlExecutor,
   type Steps,
   type TransactionOptions,
@@ -34,6 +36,7 @@ export interface StepContext {
   /** The arguments that all of the steps share. */
   readonly step: StepArguments;
   readonly lateWrites: LateWrites;
+  readonly isStrict?: boolean;
   checkLease(): void;
   onPending(error: CallPending): void;
 }
@@ -97,7 +100,7 @@ export class StepRunner implements Steps {
     transaction: D,
     name: string,
     work: (transaction: D) => PromiseLike<T> | T,
-    options: TransactionOptions = {},
+    options: TransactionOptions & Parsing<T> = {},
   ): Promise<T> {
     return this.#track(name, async (step) => {
       checkWork(work);
@@ -109,13 +112,14 @@ export class StepRunner implements Steps {
       return inTransaction(driver, { reference: this.reference(name), isOpen }, async () => {
         const begun = await sql<Replay | { action: "run" }>(driver.executor, "claimlock_begin");
         if (begun.action !== "run") {
-          return decode<T>(begun);
+          return this.#restore(name, begun, options);
         }
         this.#context.checkLease();
         this.#hasRunCallback = true;
         this.#resolve(step);
-        const { result, types, decoded } = await encode<T>(await work(transaction));
-        await sql(driver.executor, "claimlock_finish", result, types);
+        const stored = await encode(await work(transaction));
+        const decoded = this.#restore(name, stored, options);
+        await sql(driver.executor, "claimlock_finish", stored.result, stored.types);
         return decoded;
       });
     });
@@ -129,7 +133,7 @@ export class StepRunner implements Steps {
       if (intent.action === "recover") {
         const found = await this.#recover(step, call);
         if (found !== NOT_FOUND) {
-          return this.#record(step, invocation, 0, found as T);
+          return this.#restore(name, await this.#record(step, invocation, 0, found), call);
         }
         if (intent.may_rerun) {
           intent = await invocation.intend(intent.tries);
@@ -137,9 +141,9 @@ export class StepRunner implements Steps {
       }
       switch (intent.action) {
         case "replay":
-          return decode<T>(intent);
+          return this.#restore(name, intent, call);
         case "run":
-          return this.#run(step, invocation, intent.tries, call);
+          return this.#restore(name, await this.#run(step, invocation, intent.tries, call), call);
         default:
           throw this.#pending(step);
       }
@@ -196,10 +200,10 @@ export class StepRunner implements Steps {
     }
   }
 
-  async #run<T>(step: Step, invocation: Invocation, tries: number, call: ExternalCall<T>): Promise<T> {
+  async #run(step: Step, invocation: Invocation, tries: number, call: ExternalCall<unknown>): Promise<StoredResult> {
     this.#hasRunCallback = true;
     const effectOf = effectOfFailure();
-    let value: T;
+    let value: unknown;
     try {
       value = await call.run(this.reference(step.name));
     } catch (error) {
@@ -213,16 +217,20 @@ export class StepRunner implements Steps {
     return this.#record(step, invocation, tries, value);
   }
 
-  async #record<T>(step: Step, invocation: Invocation, tries: number, value: T): Promise<T> {
+  async #record(step: Step, invocation: Invocation, tries: number, value: unknown): Promise<StoredResult> {
     const { result, types } = await encode(value).catch((error) =>
       Promise.reject(this.#unstorable(step, value, error)),
     );
     try {
-      return decode<T>(await invocation.record(tries, result, types));
+      return await invocation.record(tries, result, types);
     } catch (error) {
       // The database enforces the size limit.
       throw diagnosticsOf(error).code === "CL011" ? this.#unstorable(step, value, error) : this.#pending(step, error);
     }
+  }
+
+  #restore<T>(name: string, stored: StoredResult, parsing: Parsing<T>): T {
+    return restore(stored, `result of step ${JSON.stringify(name)}`, parsing, this.#context.isStrict);
   }
 
   /** The step is unresolved until `body` returns or resolves it. */

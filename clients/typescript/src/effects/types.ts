@@ -5,6 +5,11 @@ export interface SqlExecutor {
    * reply to its end, and must not retry. A database error, or one that it wraps, must have its SQLSTATE in `code`.
    */
   queryText(statement: string, parameters: readonly string[]): Promise<string | undefined>;
+  /**
+   * Set it if each statement takes a connection from a pool. The client then retries a failed statement in the
+   * background, and a `Resumer` accepts the executor. Otherwise it is not used after `callOnce` has ended.
+   */
+  readonly isPool?: boolean | undefined;
 }
 
 /** A `Client` or `Pool` of node-postgres. */
@@ -47,8 +52,17 @@ export interface TransactionOptions {
   idleTimeout?: number | undefined;
 }
 
+/** Checks stored JSON against today's code. Types do not exist at run time, so nothing else notices a renamed member. */
+export interface Parsing<T> {
+  /**
+   * Validates the stored value and returns a copy with the members that your code knows, as Zod's `parse` does. If it
+   * drops a member, a strict function fails, and any other logs a warning.
+   */
+  parse?(stored: unknown): T;
+}
+
 /** The argument of {@link Steps.callOnce}. */
-export interface ExternalCall<T> {
+export interface ExternalCall<T> extends Parsing<T> {
   /** Makes the call, without retries. Return a definite decline as a result. Throw `NoEffect` if nothing was sent. */
   run(reference: string): PromiseLike<T> | T;
   /** Looks up an earlier call, and returns its result or {@link NOT_FOUND}. Null and undefined leave it pending. */
@@ -86,7 +100,7 @@ export interface Steps {
     transaction: D,
     name: string,
     work: (transaction: D) => PromiseLike<T> | T,
-    options?: TransactionOptions,
+    options?: TransactionOptions & Parsing<T>,
   ): Promise<T>;
   /**
    * Starts an external call at most once. Later attempts receive its result, or look it up with `recover`.

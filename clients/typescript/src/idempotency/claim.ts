@@ -3,7 +3,7 @@ import { create } from "@bufbuild/protobuf";
 import { type Context, detachLease, timeLeft } from "../context.js";
 import { SCHEMA_VERSION } from "../effects/sql.js";
 import { type FunctionBody, StepRunner, type Unresolved } from "../effects/steps.js";
-import type { Database, ExternalCall, TransactionOptions } from "../effects/types.js";
+import type { Database, ExternalCall, Parsing, TransactionOptions } from "../effects/types.js";
 import { type CallPending, ClaimlockError, LeaseLost } from "../errors.js";
 import {
   AbandonEffect,
@@ -291,7 +291,7 @@ export class HeldClaim implements Claim {
     transaction: D,
     name: string,
     work: (transaction: D) => PromiseLike<T> | T,
-    options?: TransactionOptions,
+    options?: TransactionOptions & Parsing<T>,
   ): Promise<T> {
     this.#checkNotCompleting();
     return this.#steps.once(transaction, name, work, options);

@@ -27,7 +27,9 @@ export async function completeLater(
         return;
       }
       try {
-        await claim.complete(stored, stored === undefined ? { retention } : options);
+        // Otherwise the overlapping retries of several claims would keep a script alive until the last gave up.
+        const inBackground = { ...(stored === undefined ? { retention } : options), keepsAlive: false };
+        await claim.complete(stored, inBackground);
         return;
       } catch (error) {
         if (error instanceof LeaseLost || (error instanceof ClaimlockError && error.reason === "CLOSED")) {

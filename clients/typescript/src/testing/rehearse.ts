@@ -1,9 +1,10 @@
 import { decode, encode, encodeInput, type StoredResult } from "../effects/result.js";
-import type { Resumable } from "../effects/resumable.js";
+import { INTERNALS, type Resumable } from "../effects/resumable.js";
 import { runSteps } from "../effects/run.js";
 import { referenceOf } from "../effects/sql.js";
 import { checkCall } from "../effects/steps.js";
-import { type ExternalCall, NOT_FOUND } from "../effects/types.js";
+import { restore } from "../effects/stored-value.js";
+import { type ExternalCall, NOT_FOUND, type Parsing } from "../effects/types.js";
 import { ClaimlockError, NoEffect } from "../errors.js";
 
 /** The database's limit for an input or a result. */
@@ -43,7 +44,14 @@ export async function rehearse<Input, Result>(
   { interrupt = true, key = "rehearsal", scope = "" }: RehearsalOptions = {},
 ): Promise<Rehearsal<Result>> {
   const text = checkSize(await encodeInput(input), "the input");
-  const history: History = { key, scope, interrupt, steps: [], tried: new Set() };
+  const history: History = {
+    key,
+    scope,
+    interrupt,
+    isStrict: resumable[INTERNALS].isStrict,
+    steps: [],
+    tried: new Set(),
+  };
   for (;;) {
     const stored = await new RehearsedRun(history).play(resumable, text);
     if (stored !== undefined) {
@@ -63,7 +71,14 @@ interface Step {
 }
 
 /** What outlives a run. `tried` has the boundaries at which a run was interrupted. */
-type History = Readonly<{ key: string; scope: string; interrupt: boolean; steps: Step[]; tried: Set<string> }>;
+type History = Readonly<{
+  key: string;
+  scope: string;
+  interrupt: boolean;
+  isStrict: boolean;
+  steps: Step[];
+  tried: Set<string>;
+}>;
 
 class RehearsedRun {
   readonly #history: History;
@@ -88,7 +103,7 @@ class RehearsedRun {
         error,
       );
     const running = runSteps({ key, scope, next: () => this, onSwallowed }, (steps) =>
-      resumable.work(steps, JSON.parse(input)),
+      resumable.work(steps, resumable[INTERNALS].decodeInput(input)),
     );
     try {
       const { result } = await Promise.race([running, new Promise<never>((_, reject) => (this.#stop = reject))]);
@@ -107,11 +122,16 @@ class RehearsedRun {
     }
   }
 
-  async once<D, T>(transaction: D, name: string, work: (transaction: D) => PromiseLike<T> | T): Promise<T> {
+  async once<D, T>(
+    transaction: D,
+    name: string,
+    work: (transaction: D) => PromiseLike<T> | T,
+    options: Parsing<T> = {},
+  ): Promise<T> {
     const step = await this.#reach(name, false);
     step.stored ??= await this.#encode(await work(transaction), step);
     this.#position++;
-    return decode(step.stored);
+    return restore(step.stored, `result of step "${name}"`, options, this.#history.isStrict);
   }
 
   async callOnce<T>(_database: unknown, name: string, call: ExternalCall<T>): Promise<T> {
@@ -119,7 +139,7 @@ class RehearsedRun {
     const step = await this.#reach(name, true);
     this.#position++;
     step.stored ??= await this.#call(step, call);
-    return decode(step.stored);
+    return restore(step.stored, `result of step "${name}"`, call, this.#history.isStrict);
   }
 
   async #call(step: Step, call: ExternalCall<unknown>): Promise<StoredResult> {

@@ -37,6 +37,8 @@ export interface RpcOptions {
   isGranted?: boolean;
   /** Fail instead of waiting for a slot under the concurrency limit. */
   shedsAtOnce?: boolean;
+  /** False for a background retry, which must let the process exit. */
+  keepsAlive?: boolean;
   /** Receives failures that a wait keeps retrying, at most once per `timeout`. */
   onOutage?: ((error: ClaimlockError) => void) | undefined;
 }
@@ -83,8 +85,10 @@ export class RpcClient {
   async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
-    { timeout = this.settings.callTimeout, signal, waitEnd, isGranted, shedsAtOnce, onOutage }: RpcOptions = {},
+    options: RpcOptions = {},
   ): Promise<MessageShape<O>> {
+    const { timeout = this.settings.callTimeout, signal, waitEnd, isGranted, shedsAtOnce, onOutage } = options;
+    const { keepsAlive = true } = options;
     const bytes = bytesIn(message);
     this.#check(method.input, message, bytes, timeout, signal);
     const waiting = message as { wait?: Duration };
@@ -93,7 +97,7 @@ export class RpcClient {
     const waitsUntil = started + waits;
     const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0, started, isGranted ? 0 : waitEnd);
     const isWatch = method.name === "WatchLock";
-    const pipeline = isWatch || laneOf(method) === "renewals" ? undefined : this.#pipeline;
+    const pipeline = isWatch || !keepsAlive || laneOf(method) === "renewals" ? undefined : this.#pipeline;
     const acquires = !isWatch && "wait" in method.input.field;
     let reportedAt = started;
     const isNewWork = acquires && waits === 0 && waitEnd === undefined && !isGranted;
@@ -131,7 +135,7 @@ export class RpcClient {
           if (injecting !== undefined) {
             await injecting;
           }
-          result = await sendUnary(this.connection, method, message, headers, deadline, signal);
+          result = await sendUnary(this.connection, method, message, headers, deadline, signal, keepsAlive);
         }
       } finally {
         limiter?.finish(now(), tried, result);
@@ -173,7 +177,7 @@ export class RpcClient {
       }
       // A quota rejection has no effect, so keep the earlier failure.
       earlier = isOverQuota ? earlier : failure;
-      await sleep(pause, signal);
+      await sleep(pause, signal, { keepsAlive });
       updateWait();
     }
   }

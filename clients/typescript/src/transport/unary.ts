@@ -14,6 +14,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
   headers: Record<string, string>,
   deadline: number,
   signal: Signal | undefined,
+  keepsAlive = true,
 ): Promise<MessageShape<O> | ClaimlockError> | ClaimlockError {
   const { label } = connection;
   const left = Math.ceil(deadline - now());
@@ -52,7 +53,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
       },
     });
     const unlisten = onAbort(signal, () => stream.end(new Cancelled(signal?.reason)));
-    const timer = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => {
+    const timer = new DeadlineTimer({ keepsAlive, graceAfterStall: true }, () => {
       connection.reportTimeout(stream.session);
       stream.end(stream.session === undefined ? neverSent(label) : deadlineExceeded(label));
     });

@@ -62,6 +62,7 @@ async function connection(t: TestContext, options: { losesIntent?: boolean } = {
 function flaky(failure: () => Error = disconnected) {
   const state = { isDown: true, withdrawing: 0, mostWithdrawing: 0 };
   const database: SqlExecutor = {
+    isPool: true,
     async queryText(statement, parameters) {
       if (statement.includes("withdraw")) {
         state.mostWithdrawing = Math.max(state.mostWithdrawing, ++state.withdrawing);
@@ -129,6 +130,17 @@ for (const [code, expected] of [
     assert.match(warningsFor(claim.reference("charge")).join(), expected);
   });
 }
+
+test("an executor without isPool is not used after callOnce has ended", async (t) => {
+  const { state, database } = flaky();
+  const queryText = t.mock.fn(database.queryText);
+  const [client, key] = [new Claimlock({ endpoint: w.service.endpoint }), unique("key")];
+  await assert.rejects(attempt({ queryText }, key, pays, client), /EPIPE/);
+  state.isDown = false;
+  await client.close();
+  const functions = queryText.mock.calls.map((call) => /claimlock_(\w+)/.exec(call.arguments[0])?.[1]);
+  assert.deepEqual([functions, await count("pending", key)], [["intend", "withdraw"], 1]);
+});
 
 test("closing the client makes a last try", async () => {
   const { state, database } = flaky();
@@ -296,6 +308,7 @@ test("each late write keeps the async context of its call", async () => {
   const { state, database } = flaky();
   const seen = new Set<string>();
   const observed: SqlExecutor = {
+    isPool: true,
     queryText(statement, parameters) {
       seen.add(`${JSON.parse(parameters[0] ?? "").key} as ${tenant.getStore()}`);
       return database.queryText(statement, parameters);

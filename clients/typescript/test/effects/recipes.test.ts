@@ -8,7 +8,6 @@ import { type TestContext, test } from "node:test";
 import { promisify } from "node:util";
 import { Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
-import { ScheduleModule } from "@nestjs/schedule";
 import { type ExternalCall, NOT_FOUND } from "../../src/effects.js";
 import { CallPending, NoEffect } from "../../src/index.js";
 import { freePort, PACKAGE, unique } from "../support.js";
@@ -174,38 +173,33 @@ test("the first example orders once and fences", async (t) => {
 });
 
 /** Each starts a resumer, and returns the function that shuts it down. */
-const schedulers: Record<string, (t: TestContext) => Promise<() => Promise<unknown>>> = {
-  async "the loop"() {
-    const stop = new AbortController();
-    const loop = (await recipe("resume-loop")).resumeUntil(stop.signal);
-    return () => Promise.all([loop, stop.abort()]);
+const resumers: Record<string, () => Promise<() => Promise<unknown>>> = {
+  async "the resumer"() {
+    const { resumer } = await recipe("resumer");
+    return () => resumer.stop();
   },
-  async NestJS(t) {
-    @Module({ imports: [ScheduleModule.forRoot()], providers: [(await recipe("nest-resumer")).CheckoutResumer] })
+  async NestJS() {
+    @Module({ providers: [(await recipe("nest-resumer")).CheckoutResumer] })
     class App {}
-    const setInterval = globalThis.setInterval;
-    t.mock.method(globalThis, "setInterval", (tick: () => void) => setInterval(tick, 10));
     const app = await NestFactory.createApplicationContext(App, { logger: false });
     return () => app.close();
   },
 };
-for (const [name, schedule] of Object.entries(schedulers)) {
-  test(`${name}: a shutdown finishes the running function, and starts no other`, async (t) => {
+for (const [name, start] of Object.entries(resumers)) {
+  test(`${name}: a shutdown finishes the running function`, async (t) => {
     await pool.query("TRUNCATE claimlock_resumables");
     const [started, found] = [gate(), gate()];
     const recover = () => Promise.all([found.opened, started.open()]).then(() => PAID);
     t.mock.method(example.services, "charge", () => ({ run: timesOut.run, recover }));
-    for (const key of [unique("key"), unique("key")]) {
-      await using claim = await claimed(w.client, key);
-      await assert.rejects(example.checkout.run(claim, pool, { cents: 500 }), CallPending);
-      await makeDue(pool, key);
-    }
-    const shutDown = await schedule(t);
+    await using claim = await claimed(w.client);
+    await assert.rejects(example.checkout.run(claim, pool, { cents: 500 }), CallPending);
+    await makeDue(pool, claim.key);
+    const shutDown = await start();
     await started.opened;
     const stopping = shutDown();
     setImmediate(found.open);
     await stopping;
-    assert.deepEqual((await pool.query("SELECT tries FROM claimlock_resumables")).rows, [{ tries: 0 }]);
+    assert.deepEqual((await pool.query("SELECT tries FROM claimlock_resumables")).rows, []);
   });
 }
 

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import pg from "pg";
 import { transaction } from "../../conformance/transaction.js";
-import { type Database, NOT_FOUND, Resumable, type ResumableSteps } from "../../src/effects.js";
+import { type Database, NOT_FOUND, Resumable, type ResumableSteps, Resumer } from "../../src/effects.js";
 import { CallPending, Uncertain } from "../../src/index.js";
 import { unique } from "../support.js";
 import { adapters, type Handler, listen } from "../web/adapters.js";
@@ -88,12 +88,54 @@ test("bad arguments are refused", async () => {
     giveUpAfter: () => new Resumable("f", never, { giveUpAfter: Number.NaN }),
     limit: () => define(never).resume(pool, { limit: -1 }),
     claim: () => define(never).run(undefined, pool, null),
+    parse: () => new Resumable("f", never, { strict: true }),
+    database: () => new Resumer({ queryText: never }, [define(never)]),
+    functions: () => new Resumer(pool, []),
+    concurrency: () => new Resumer(pool, [define(never)], { concurrency: 0 }),
     input: async () => define(never).run(await claimed(w.client), pool, { id: 1n }),
   };
   for (const [field, use] of Object.entries(uses)) {
     await assert.rejects(async () => use(), { kind: "INVALID", message: new RegExp(`^${field}:`) });
   }
 });
+
+type Cart = { cents?: number; amountCents?: number; note?: string };
+const changes: [string, string, (stored: Cart) => unknown, string | undefined][] = [
+  ["a renamed member", '{"cents": 4200}', ({ amountCents }) => ({ amountCents }), "cents"],
+  ["a nested one", '{"cart": [{"cents": 4200}]}', () => ({ cart: [{}] }), "cart.0.cents"],
+  ["a rounded integer", '{"cents": 9007199254740993}', (stored) => stored, "cents"],
+  ["a former name that is read", '{"cents": 4200}', ({ cents }) => ({ amountCents: cents }), undefined],
+  ["a new optional member", '{"cents": 4200}', ({ cents, note = "" }) => ({ cents, note }), undefined],
+];
+for (const [change, stored, parse, lost] of changes) {
+  for (const place of ["input", "result"]) {
+    test(`${change} in the ${place}`, async (t) => {
+      const { name } = define(never);
+      await leavePending(new Resumable(name, (steps) => steps.callOnce(pool, "charge", pays).then(timesOut.run)));
+      const update = {
+        input: "UPDATE claimlock_resumables SET input = $1 WHERE name = $2",
+        result:
+          "UPDATE claimlock_effects SET result = $1 WHERE resumable = (SELECT id FROM claimlock_resumables WHERE name = $2)",
+      };
+      await pool.query(place === "input" ? update.input : update.result, [stored, name]);
+      const same = (value: unknown) => value;
+      const work = (steps: ResumableSteps) =>
+        steps.callOnce<unknown>(pool, "charge", { ...pays, parse: place === "result" ? parse : same });
+      const { mock } = t.mock.method(process, "emitWarning", () => {});
+      for (const strict of lost ? [true, false] : [true]) {
+        mock.resetCalls();
+        await pool.query("UPDATE claimlock_resumables SET due_at = '-infinity' WHERE name = $1", [name]);
+        const checkout = new Resumable<unknown, unknown>(name, work, {
+          strict,
+          parse: place === "input" ? parse : same,
+        });
+        const { failed } = await checkout.resume(pool);
+        const named = /member \\"(.*?)\\"/.exec(JSON.stringify(mock.calls[0]?.arguments) ?? "")?.[1];
+        assert.deepEqual([failed, named], [Number(strict && lost !== undefined), lost]);
+      }
+    });
+  }
+}
 
 test("resume counts failures, and stops at its limit", async () => {
   const checkout = define((steps) => steps.callOnce(pool, "charge", timesOut));

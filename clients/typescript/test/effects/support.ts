@@ -23,6 +23,7 @@ export const never = () => assert.fail("this callback must not run");
 export const timesOut = { run: () => Promise.reject(new Error("timeout")), recover: () => NOT_FOUND };
 
 export const executor = (database: pg.Pool | pg.PoolClient): SqlExecutor => ({
+  isPool: database instanceof pg.Pool,
   queryText: async (text, values) =>
     (await database.query({ text, values: [...values], rowMode: "array" })).rows[0]?.[0],
 });

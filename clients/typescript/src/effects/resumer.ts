@@ -1,0 +1,119 @@
+import { invalid } from "../util/invalid-argument.js";
+import { withTimeout } from "../util/time.js";
+import { warnOfUnknown } from "../util/warnings.js";
+import { driverOf } from "./drivers.js";
+import { type ConnectionSource, sourceOf } from "./pools.js";
+import { INTERNALS, type Internals, positive, type Resumable, type Taken } from "./resumable.js";
+import { Sql, warn } from "./sql.js";
+import type { Database } from "./types.js";
+
+const POLL_INTERVAL = 5_000;
+
+/** Options for a {@link Resumer}. */
+export interface ResumerOptions {
+  /** The most functions that run at once. Default: 8. */
+  concurrency?: number | undefined;
+  /** How long {@link Resumer.stop} waits for them, in milliseconds. Default: 20 s. */
+  stopTimeout?: number | undefined;
+}
+
+/**
+ * Finishes the resumable functions that are due, in the background. It needs schema version 3, and no Claimlock server.
+ * Failures are process warnings, and never end it.
+ */
+export class Resumer implements AsyncDisposable {
+  readonly #source: ConnectionSource;
+  readonly #functions: ReadonlyMap<string, Internals<unknown>>;
+  readonly #concurrency: number;
+  readonly #stopTimeout: number;
+  /** Each run, by its ticket. */
+  readonly #running = new Map<string, Promise<void>>();
+  #dispatcher: Promise<unknown> | undefined;
+  #isStopping = false;
+  #wake = () => {};
+
+  /** @param database - A pool, as for `callOnce`. */
+  // biome-ignore lint/suspicious/noExplicitAny: each function has its own input type.
+  constructor(database: Database, functions: readonly Resumable<any, unknown>[], options: ResumerOptions = {}) {
+    warnOfUnknown("Resumer", options, ["concurrency", "stopTimeout"]);
+    this.#source = sourceOf(driverOf(database));
+    if (!this.#source.isPool) {
+      throw invalid("database", "a resumer needs a pool; an executor that uses one needs isPool: true");
+    }
+    this.#functions = new Map(Array.from(functions, (each) => [each.name, each[INTERNALS]]));
+    if (this.#functions.size === 0 || this.#functions.size !== functions.length) {
+      throw invalid("functions", "expected an array of at least one function, each with its own name");
+    }
+    this.#concurrency = positive(options.concurrency ?? 8, "concurrency");
+    this.#stopTimeout = positive(options.stopTimeout ?? 20_000, "stopTimeout");
+  }
+
+  /** Returns at once. The resumer keeps the process alive until {@link stop}. */
+  start(): this {
+    if (this.#dispatcher !== undefined || this.#isStopping) {
+      throw invalid("start", "a resumer can be started only once");
+    }
+    this.#dispatcher = this.#dispatch();
+    return this;
+  }
+
+  /** Starts no further function, and waits for the running ones. Returns whether they all ended in time. */
+  async stop(): Promise<boolean> {
+    this.#isStopping = true;
+    this.#wake();
+    await withTimeout(this.#stopTimeout, Promise.resolve(this.#dispatcher), { keepsAlive: true });
+    if (this.#running.size > 0) {
+      warn(`the resumer has stopped waiting for ${this.#running.size} functions, which stay unfinished`);
+    }
+    return this.#running.size === 0;
+  }
+
+  /** Stops the resumer. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.stop();
+  }
+
+  async #dispatch(): Promise<void> {
+    const interval = Math.min(POLL_INTERVAL, ...Array.from(this.#functions.values(), ({ delay }) => delay));
+    while (!this.#isStopping) {
+      const woken = new Promise<void>((resolve) => {
+        this.#wake = resolve;
+      });
+      await this.#startDue().catch((error) =>
+        warn("the resumer cannot start the functions that are due, and will try again", error),
+      );
+      await withTimeout(interval, woken, { keepsAlive: true });
+    }
+    await Promise.all(this.#running.values());
+  }
+
+  async #startDue(): Promise<void> {
+    const names = JSON.stringify([...this.#functions.keys()]);
+    while (!this.#isStopping && this.#running.size < this.#concurrency) {
+      const tickets = JSON.stringify([...this.#running.keys()]);
+      const taken = await this.#call<Taken | { action: "none" }>("claimlock_take_any", names, tickets);
+      if (taken.action === "none") {
+        return;
+      }
+      const end = () => {
+        this.#running.delete(taken.ticket);
+        this.#wake();
+      };
+      this.#running.set(taken.ticket, this.#run(taken).then(end));
+    }
+  }
+
+  async #run(taken: Taken): Promise<void> {
+    try {
+      if (!(await this.#functions.get(String(taken.step.function))?.resumeTaken(this.#source, taken))) {
+        await this.#call("claimlock_postpone", taken.ticket);
+      }
+    } catch (error) {
+      warn(`the resumer could not report the failure of function ${taken.step.id}`, error);
+    }
+  }
+
+  #call<Reply>(name: string, ...parameters: string[]): Promise<Reply> {
+    return this.#source.use(undefined, (connection) => new Sql(connection, {}).call<Reply>(name, ...parameters));
+  }
+}

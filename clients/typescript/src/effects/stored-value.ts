@@ -1,0 +1,63 @@
+/** Detects stored JSON that decodes to another value than was stored. */
+import { isDeepStrictEqual } from "node:util";
+import { ClaimlockError } from "../errors.js";
+import { decode, type StoredResult } from "./result.js";
+import { warn } from "./sql.js";
+import type { Parsing } from "./types.js";
+
+type Path = readonly string[];
+
+/** Decodes a stored value. If that loses a member, it throws in strict mode, and otherwise warns. */
+export function restore<T>(stored: StoredResult, subject: string, parsing: Parsing<T>, isStrict = false): T {
+  const parse = (value: unknown) => (parsing.parse ? parsing.parse(value) : (value as T));
+  const value = parse(decode(stored));
+  // A member that changes the outcome has been read, for example under its former name.
+  const isIgnored = (path: Path) => {
+    try {
+      return isDeepStrictEqual(parse(without(decode(stored), path)), value);
+    } catch {
+      return false;
+    }
+  };
+  const lost = rounded(stored.result) ?? (parsing.parse && missing(decode(stored), value).find(isIgnored)?.join("."));
+  if (lost !== undefined) {
+    const message = `the stored ${subject} has the member ${JSON.stringify(lost)}, which decoding loses or changes`;
+    if (isStrict) {
+      throw new ClaimlockError(
+        "INVALID",
+        `${message}: keep reading it until the functions that stored it have finished`,
+      );
+    }
+    warn(`${message}; a resumable function with strict: true refuses this`);
+  }
+  return value;
+}
+
+/** The name of an integer that a number cannot hold, which another language may have stored. */
+function rounded(text: string): string | undefined {
+  let found: string | undefined;
+  if (/\d{16}/.test(text)) {
+    JSON.parse(text, (name, value) => {
+      const isRounded = Number.isInteger(value) && !Number.isSafeInteger(value) && !text.includes(String(value));
+      found ??= isRounded ? name : undefined;
+    });
+  }
+  return found;
+}
+
+/** The stored members, other than null, that the parsed value lacks. */
+function missing(stored: unknown, parsed: unknown, parent: Path = []): Path[] {
+  if (Object(stored) !== stored || Object(parsed) !== parsed) {
+    return [];
+  }
+  return Object.entries(Object(stored)).flatMap(([name, member]) => {
+    const [kept, path] = [Object(parsed)[name], [...parent, name]];
+    return kept === undefined && member !== null ? [path] : missing(member, kept, path);
+  });
+}
+
+function without(value: unknown, path: Path): unknown {
+  const owner = path.slice(0, -1).reduce((each, name) => Object(each)[name], value);
+  Reflect.deleteProperty(Object(owner), path.at(-1) ?? "");
+  return value;
+}
