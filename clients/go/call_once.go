@@ -49,7 +49,8 @@ func (t *Try) SetNoEffect() { t.noEffect.Store(true) }
 // claim is abandoned instead of being completed, even if the caller handles the error.
 //
 // If the database fails before the result, or the fact that Run did not start, is recorded, the client keeps trying for
-// 10 minutes. It cannot do that on a single connection, and logs a statement for the operator instead.
+// 10 minutes. It does not do that on a single connection, or on an [Executor] that may be one, and logs a statement for
+// the operator instead.
 func CallOnce[T any](ctx context.Context, claim *Claim, db any, name string, call Call[T]) (T, error) {
 	return runStep(claim, db, name, callBody(ctx, call))
 }
@@ -225,6 +226,11 @@ func (i *invocation) record(ctx context.Context, args ...string) (reply sqlReply
 		}
 		if !isTransient(err) {
 			return reply, err
+		}
+		// An Executor may reconnect. Without a background retry, this is its last chance.
+		if i.kind == kindExecutor && !i.isShared() && retries == 0 {
+			retries++
+			continue
 		}
 		if i.pool == nil || time.Since(start)-i.queued >= recordRetryTimeout || i.lifetime.sleep(ctx, retries.next(maxBackoff)) != nil {
 			i.lifetime.writeLater(ctx, i.db, i.lateWrite(recordFunction, args...), err)

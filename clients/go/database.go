@@ -22,14 +22,17 @@ type database struct {
 	kind databaseKind
 	pool *sqlPool // Only for kindPool.
 	key  any      // Identifies the handle in a map.
+
+	saysPool bool // Only for kindExecutor.
 }
 
 // isShared is false if the handle belongs to the handler, so that it must not be used after CallOnce has returned.
-func (db database) isShared() bool { return db.kind == kindPool || db.kind == kindExecutor }
+func (db database) isShared() bool { return db.kind == kindPool || db.saysPool }
 
 func databaseOf(handle any) (db database, err error) {
 	if executor, ok := handle.(Executor); ok {
-		return database{Executor: executor, kind: kindExecutor, key: keyOf(handle)}, nil
+		marker, ok := handle.(interface{ IsPool() bool })
+		return database{Executor: executor, kind: kindExecutor, key: keyOf(handle), saysPool: ok && marker.IsPool()}, nil
 	}
 	inner, err := unwrapORM(handle)
 	if err != nil {

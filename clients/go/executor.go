@@ -26,7 +26,9 @@ const (
 // An Executor connects [Once], [CallOnce] and [Lock.Fence] to a PostgreSQL driver. They accept the transactions,
 // connections and pools of database/sql, pgx, GORM and bun directly, so only other drivers need one. One that is passed to
 // [Once] must refuse the work's statements after its transaction has ended, or they would commit without a record.
-// One that is passed to [CallOnce] should be safe for concurrent use: after a failure, it is also used in the background.
+//
+// If it takes a connection from a pool for each statement, give it the method IsPool() bool, which returns true.
+// [CallOnce] then retries a failed statement in the background, and [StartResumer] accepts it.
 type Executor interface {
 	// QueryText runs a statement with the text parameters $1, $2, …, and returns its value, or "" if it has no row.
 	// It must read the reply to its end, because an error can follow the row, and must not retry. An error from
@@ -108,7 +110,7 @@ type sqlReply struct {
 	Tries          int
 	MayRerun       bool `json:"may_rerun"`
 	Warning, Error string
-	Input          string
+	Input, Ticket  string
 	Step           sqlArguments
 }
 

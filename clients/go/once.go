@@ -3,6 +3,7 @@ package claimlock
 import (
 	"context"
 	"fmt"
+	"log/slog"
 
 	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
 )
@@ -51,6 +52,11 @@ func onceBody[Tx, T any](ctx context.Context, tx Tx, work func(context.Context, 
 		if err != nil {
 			return zero, fmt.Errorf("%w: the result of step %q cannot be stored: %w", ErrUsage, s.name, err)
 		}
+		if s.strict { // Otherwise only a replay would fail.
+			if _, err := decodeStored[T](s, fmt.Sprintf("result of step %q", s.name), text); err != nil {
+				return zero, err
+			}
+		}
 		if _, err := callStep(ctx, s.db, "claimlock_finish", s.arguments, text, ""); err != nil {
 			return zero, err
 		}
@@ -69,10 +75,25 @@ func encodeStepResult[T any](result T) (text string, decoded T, err error) {
 
 // storedResult resolves the step, unless its result is unreadable: the caller could take that for a failed effect.
 func storedResult[T any](s *step, reply sqlReply) (zero T, err error) {
-	var result T
-	if err := jsonvalue.Unmarshal([]byte(reply.Result), &result); err != nil {
-		return zero, fmt.Errorf("%w: the stored result of step %q cannot be decoded: %w", ErrUsage, s.name, err)
+	result, err := decodeStored[T](s, fmt.Sprintf("result of step %q", s.name), reply.Result)
+	if err != nil {
+		return zero, err
 	}
 	s.resolve()
 	return result, nil
+}
+
+// decodeStored refuses JSON that decodes to another value if the step is strict, and otherwise logs a warning.
+func decodeStored[T any](s *step, subject, text string) (value T, err error) {
+	if err := jsonvalue.Unmarshal([]byte(text), &value); err != nil {
+		return value, fmt.Errorf("%w: the stored %s cannot be decoded: %w", ErrUsage, subject, err)
+	}
+	if path := jsonvalue.Changed([]byte(text), value); path != "" {
+		message := fmt.Sprintf("the stored %s has the member %s, which decoding as %T loses or changes", subject, path, value)
+		if s.strict {
+			return value, fmt.Errorf("%w: %s; keep reading it until the functions that stored it have finished", ErrUsage, message)
+		}
+		slog.Warn("claimlock: "+message+"; a Resumable with Strict refuses this", "reference", s.arguments["id"])
+	}
+	return value, nil
 }

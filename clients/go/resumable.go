@@ -8,7 +8,6 @@ import (
 	"runtime/debug"
 	"time"
 
-	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
 	"github.com/claimlock/claimlock/clients/go/internal/rehearsal"
 )
 
@@ -17,7 +16,7 @@ const (
 	defaultGiveUpAfter = 72 * time.Hour
 )
 
-// A Resumable is a function whose input is stored beside its [Steps], so that [Resumable.Resume] can finish it after a
+// A Resumable is a function whose input is stored beside its [Steps], so that a [Resumer] can finish it after a
 // crash. A resumer never starts the first step, and does start every later one, so the payment must be the first.
 // Input and result are stored like the result of [Once]. A Resumable is safe for concurrent use.
 type Resumable[In, Out any] struct {
@@ -26,13 +25,16 @@ type Resumable[In, Out any] struct {
 	options  ResumableOptions
 }
 
-// ResumableOptions set the schedule of a [Resumable].
+// ResumableOptions configure a [Resumable].
 type ResumableOptions struct {
 	// Delay is the time from the start of a step until a resumer may take the function. The wait doubles after each of
 	// a resumer's tries. The default is 1 minute.
 	Delay time.Duration
 	// GiveUpAfter is the age at which resumers leave the function to an operator. The default is 72 hours.
 	GiveUpAfter time.Duration
+	// Strict fails a run before its next step if decoding the input or a result would lose or change a stored member, as
+	// after a field is renamed. The function then stays unfinished. Without Strict, that only logs a warning.
+	Strict bool
 }
 
 // NewResumable takes a name that is unique in the database. It panics if an argument is invalid.
@@ -92,6 +94,7 @@ func (r *Resumable[In, Out]) run(ctx context.Context, s *step, input In) (zero O
 }
 
 func (r *Resumable[In, Out]) open(ctx context.Context, s *step, input In) (sqlReply, error) {
+	s.strict = r.options.Strict
 	text, _, err := encodeStepResult(input)
 	if err != nil {
 		return sqlReply{}, fmt.Errorf("%w: the input of %q cannot be stored: %w", ErrUsage, r.name, err)
@@ -103,9 +106,9 @@ func (r *Resumable[In, Out]) open(ctx context.Context, s *step, input In) (sqlRe
 
 // execute calls the function and stores its result. memory is nil except in a rehearsal.
 func (r *Resumable[In, Out]) execute(ctx context.Context, s *step, storedInput string, memory any) (zero Out, err error) {
-	var input In
-	if err := jsonvalue.Unmarshal([]byte(storedInput), &input); err != nil {
-		return zero, fmt.Errorf("%w: the stored input of %q cannot be decoded: %w", ErrUsage, r.name, err)
+	input, err := decodeStored[In](s, fmt.Sprintf("input of %q", r.name), storedInput)
+	if err != nil {
+		return zero, err
 	}
 	steps, err := newSteps(s, memory)
 	if err != nil {
@@ -140,7 +143,7 @@ type ResumeOptions struct {
 // ResumeCounts are the numbers of functions that [Resumable.Resume] has run. Each failure is logged with log/slog.
 type ResumeCounts struct{ Finished, Failed int }
 
-// Resume runs the unfinished functions that are due, one at a time. Call it every minute, in any number of processes.
+// Resume runs the unfinished functions that are due, one at a time, for a scheduler that is used in place of a [Resumer].
 // It needs no [Client]. It fails only if it cannot take the next function from db, which is as in [Resumable.Run].
 //
 // When ctx ends, Resume lets the running function finish, and returns without an error. The function's context is never
@@ -161,25 +164,37 @@ func (r *Resumable[In, Out]) Resume(ctx context.Context, db any, options ResumeO
 		if taken.Action != "run" {
 			break
 		}
-		s := &step{lifetime: resumerLifetime, name: resumablePrefix + r.name, db: handle, arguments: taken.Step}
-		if err := r.resume(context.WithoutCancel(ctx), s, taken.Input); err != nil {
-			slog.WarnContext(ctx, "claimlock: resumed function failed", "name", s.name, "reference", s.arguments["id"], "error", err)
-			counts.Failed++
-		} else {
+		if r.resumeTaken(context.WithoutCancel(ctx), handle, taken) {
 			counts.Finished++
+		} else {
+			counts.Failed++
 		}
 	}
 	return counts, nil
 }
 
-func (r *Resumable[In, Out]) resume(ctx context.Context, s *step, input string) (err error) {
+func (r *Resumable[In, Out]) schedule() (string, time.Duration) { return r.name, r.options.Delay }
+
+// resumeTaken runs the function in a reply of claimlock_take, and reports whether it has finished.
+func (r *Resumable[In, Out]) resumeTaken(ctx context.Context, db database, taken sqlReply) bool {
+	s := &step{lifetime: resumerLifetime, name: resumablePrefix + r.name, db: db, arguments: taken.Step, strict: r.options.Strict}
+	err := withoutPanic(func() error {
+		_, err := r.execute(ctx, s, taken.Input, nil)
+		return err
+	})
+	if err != nil {
+		slog.WarnContext(ctx, "claimlock: resumed function failed", "name", s.name, "reference", s.arguments["id"], "error", err)
+	}
+	return err == nil
+}
+
+func withoutPanic(work func() error) (err error) {
 	defer func() {
 		if value := recover(); value != nil {
 			err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
 		}
 	}()
-	_, err = r.execute(ctx, s, input, nil)
-	return err
+	return work()
 }
 
 // queryAlone runs one of a function's own statements, and holds no connection afterwards.

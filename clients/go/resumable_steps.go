@@ -97,7 +97,10 @@ func (s *Steps) start(name string) (*step, error) {
 	s.running = true
 	reference, arguments := referenceOf(s.identity, name), s.arguments()
 	arguments["resumable"], arguments["id"], arguments["name"] = arguments["id"], reference, name
-	return &step{claim: s.function.claim, lifetime: s.function.lifetime, name: name, reference: reference, arguments: arguments, quiet: s.memory != nil}, nil
+	return &step{
+		claim: s.function.claim, lifetime: s.function.lifetime, name: name, reference: reference, arguments: arguments,
+		strict: s.function.strict, quiet: s.memory != nil,
+	}, nil
 }
 
 func (s *Steps) end(name string, err error) {

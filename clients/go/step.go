@@ -26,6 +26,7 @@ type step struct {
 	reference string
 	db        database
 	arguments sqlArguments
+	strict    bool // See ResumableOptions.Strict.
 	quiet     bool // In a rehearsal, whose own interruptions leave calls pending.
 
 	// Guarded by tracker.mu.

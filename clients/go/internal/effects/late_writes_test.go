@@ -50,6 +50,12 @@ func (l *logBuffer) find(claim *claimlock.Claim, pattern string) string {
 	return match[1]
 }
 
+func (l *logBuffer) matches(pattern string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return regexp.MustCompile(pattern).MatchString(l.text.String())
+}
+
 const operatorStatement = `SELECT claimlock_resolve_unsent\(.*\);`
 
 // killAfter is a tracer that ends a connection after the statements that contain its text.
@@ -73,6 +79,8 @@ func configWith(tracer pgx.QueryTracer) *pgx.ConnConfig {
 
 // A faultyExecutor is an application's Executor. It decides whether a statement runs, and what its caller learns.
 type faultyExecutor func(statement string, run func() error) error
+
+func (faultyExecutor) IsPool() bool { return true }
 
 func (f faultyExecutor) QueryText(ctx context.Context, statement string, args ...string) (text string, err error) {
 	values := make([]any, len(args))
@@ -203,6 +211,29 @@ func TestLateWritesAreSentOneAtATime(t *testing.T) {
 	expect(t, db.QueryRow("SELECT count(*) FROM claimlock_effects WHERE starts_with(key, $1) AND unsent", key).Scan(&withdrawn), nil)
 	if withdrawn != 8 {
 		t.Errorf("%d of 8 intents were withdrawn", withdrawn)
+	}
+}
+
+// It may be the worker's only connection, which the next job is using by then.
+func TestExecutorWithoutIsPoolIsUsedOnlyInline(t *testing.T) {
+	for _, isPool := range []bool{false, true} {
+		var statements atomic.Int32
+		var executor claimlock.Executor = faultyExecutor(func(statement string, run func() error) error {
+			if statements.Add(1); strings.Contains(statement, "claimlock_record") {
+				return errTimeout
+			}
+			return run()
+		})
+		if !isPool {
+			executor = struct{ claimlock.Executor }{executor}
+		}
+		p, worker := payment{key: rand.Text()}, must(claimlock.New(claimlock.Config{Endpoint: endpoint, CallTimeout: time.Second}))
+		expect(t, p.attempt(t, worker, executor), errTimeout)
+		inline := statements.Load()
+		expect(t, worker.Close(), nil)
+		if total := statements.Load(); isPool && total <= 3 || !isPool && (inline != 4 || total != 4) {
+			t.Errorf("IsPool is %v: got %d statements, %d of them inline", isPool, total, inline)
+		}
 	}
 }
 

@@ -6,20 +6,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
-	"os"
-	"os/signal"
 	"strconv"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
-
-	"github.com/robfig/cron/v3"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	"github.com/claimlock/claimlock/clients/go/claimlocktest"
@@ -56,39 +50,16 @@ func (s Shop) PlaceOrder(ctx context.Context, steps *claimlock.Steps, cents int)
 
 // Call this once, at startup. A handler then calls checkout.Run(ctx, claimlock.ClaimFrom(ctx), shop.Calls, cents).
 func newCheckout(shop Shop) *claimlock.Resumable[int, int64] {
-	return claimlock.NewResumable("checkout", shop.PlaceOrder, claimlock.ResumableOptions{})
+	return claimlock.NewResumable("checkout", shop.PlaceOrder, claimlock.ResumableOptions{Strict: true})
 }
 
-func resumeJob(checkout *claimlock.Resumable[int, int64], calls *sql.DB) func(context.Context) {
-	return func(ctx context.Context) {
-		if _, err := checkout.Resume(ctx, calls, claimlock.ResumeOptions{}); err != nil {
-			slog.Error("cannot resume checkouts", "error", err)
-		}
+// serveAndResume returns once serve has, and the running functions have ended. Close the pools after that.
+func serveAndResume(ctx context.Context, checkout *claimlock.Resumable[int, int64], calls *sql.DB, serve func() error) error {
+	resumer, err := claimlock.StartResumer(ctx, calls, claimlock.ResumerOptions{}, checkout)
+	if err != nil {
+		return err
 	}
-}
-
-// runOnCron uses github.com/robfig/cron/v3.
-func runOnCron(ctx context.Context, interval time.Duration, job func(context.Context)) {
-	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	scheduler := cron.New(cron.WithChain(cron.SkipIfStillRunning(cron.DefaultLogger)))
-	scheduler.Schedule(cron.Every(interval), cron.FuncJob(func() { job(ctx) }))
-	scheduler.Start()
-	<-ctx.Done()
-	<-scheduler.Stop().Done() // Waits for the running job.
-}
-
-// runOnTicker is for an application without a scheduler.
-func runOnTicker(ctx context.Context, interval time.Duration, job func(context.Context)) {
-	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	for ticks := time.Tick(interval); ctx.Err() == nil; {
-		job(ctx)
-		select {
-		case <-ticks:
-		case <-ctx.Done():
-		}
-	}
+	return errors.Join(serve(), resumer.Stop())
 }
 
 func TestPlaceOrder(t *testing.T) {

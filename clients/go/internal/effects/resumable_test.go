@@ -5,9 +5,7 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"errors"
-	"os"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -66,32 +64,80 @@ func TestRefusedRun(t *testing.T) {
 	}
 }
 
-// Of four functions, the limit lets one panic, and the signal arrives during the next.
-func TestStoppingResume(t *testing.T) {
-	for name, schedule := range map[string]func(context.Context, time.Duration, func(context.Context)){"cron": runOnCron, "ticker": runOnTicker} {
-		t.Run(name, func(t *testing.T) {
-			respond := func() error { return errTimeout }
-			checkout := newResumable(newShop(db, db, func() error { return respond() }).PlaceOrder)
-			for range 4 {
-				request := newRequest()
-				_, err := checkout.Run(t.Context(), begin(t, client, request), db, 100)
-				expect(t, err, claimlock.ErrInFlight)
-				makeDue(request.Key)
-			}
-			respond = func() error { panic("bug") }
-			limited, before := must(checkout.Resume(t.Context(), db, claimlock.ResumeOptions{Limit: 1})), countOrders("pi_1")
-			schedule(t.Context(), time.Second, func(ctx context.Context) {
-				respond = func() error {
-					err := syscall.Kill(os.Getpid(), syscall.SIGTERM)
-					<-ctx.Done()
-					return err
+// leaveDue leaves a function unfinished and due, and returns its key.
+func leaveDue[In, Out any](t *testing.T, function *claimlock.Resumable[In, Out], input In) string {
+	request := newRequest()
+	_, err := function.Run(t.Context(), begin(t, client, request), db, input)
+	expect(t, err, claimlock.ErrInFlight)
+	makeDue(request.Key)
+	return request.Key
+}
+
+// tests/system/effects has the rest of the resumer's behaviour.
+func TestResumerRecipe(t *testing.T) {
+	respond := func() error { return errTimeout }
+	checkout := newResumable(newShop(db, db, func() error { return respond() }).PlaceOrder)
+	leaveDue(t, checkout, 100)
+	leaveDue(t, checkout, 100)
+	respond = func() error { panic("bug") }
+	limited, before := must(checkout.Resume(t.Context(), db, claimlock.ResumeOptions{Limit: 1})), countOrders("pi_1")
+	started := make(chan struct{})
+	respond = func() error { close(started); return nil }
+	expect(t, serveAndResume(t.Context(), checkout, db, func() error { <-started; return nil }), nil)
+	if orders := countOrders("pi_1") - before; limited != (claimlock.ResumeCounts{Failed: 1}) || orders != 1 {
+		t.Errorf("got %+v, and then %d orders", limited, orders)
+	}
+}
+
+func TestRenamedMember(t *testing.T) {
+	type old struct{ Cents int }
+	type renamed struct{ AmountCents int }
+	for _, subject := range []string{"input", "result"} {
+		name, ordered := rand.Text(), 0
+		paid := claimlock.Call[old]{
+			Run:     func(context.Context, *claimlock.Try) (old, error) { return old{4200}, nil },
+			Recover: func(context.Context, string) (old, error) { return old{}, errTimeout },
+		}
+		cents := map[string]int{"input": 4200}[subject]
+		key := leaveDue(t, claimlock.NewResumable(name, func(ctx context.Context, steps *claimlock.Steps, _ old) (old, error) {
+			return must(claimlock.CallOnceIn(ctx, steps, db, "charge", paid)), errTimeout
+		}, claimlock.ResumableOptions{}), old{cents})
+		for want, isStrict := range []bool{true, false} {
+			makeDue(key)
+			counts := must(claimlock.NewResumable(name, func(ctx context.Context, steps *claimlock.Steps, _ renamed) (int, error) {
+				_, err := claimlock.CallOnceIn(ctx, steps, db, "charge", claimlock.Call[renamed]{
+					Run:     func(context.Context, *claimlock.Try) (renamed, error) { return renamed{}, errTimeout },
+					Recover: func(context.Context, string) (renamed, error) { return renamed{}, errTimeout },
+				})
+				if err == nil {
+					ordered++
 				}
-				resumeJob(checkout, db)(ctx)
-			})
-			if orders := countOrders("pi_1") - before; limited != (claimlock.ResumeCounts{Failed: 1}) || orders != 1 {
-				t.Errorf("got %+v, and then %d orders", limited, orders)
+				return 0, err
+			}, claimlock.ResumableOptions{Strict: isStrict}).Resume(t.Context(), db, claimlock.ResumeOptions{}))
+			if counts.Finished != want || ordered != want {
+				t.Errorf("%s, strict %v: got %+v and %d orders", subject, isStrict, counts, ordered)
 			}
-		})
+		}
+		if !logs.matches("WARN claimlock: the stored " + subject + ` of .* has the member \$.Cents`) {
+			t.Errorf("no warning names the member of the %s", subject)
+		}
+	}
+}
+
+func TestRefusedResumer(t *testing.T) {
+	conn, checkout := must(db.Conn(t.Context())), newCheckout(Shop{})
+	defer conn.Close()
+	for _, test := range []struct {
+		db        any
+		functions []claimlock.AnyResumable
+	}{
+		{conn, []claimlock.AnyResumable{checkout}},
+		{struct{ claimlock.Executor }{}, []claimlock.AnyResumable{checkout}},
+		{db, []claimlock.AnyResumable{checkout, checkout}},
+		{db, nil},
+	} {
+		_, err := claimlock.StartResumer(t.Context(), test.db, claimlock.ResumerOptions{}, test.functions...)
+		expect(t, err, claimlock.ErrUsage)
 	}
 }
 

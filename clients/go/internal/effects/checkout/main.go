@@ -56,6 +56,14 @@ func main() {
 	service.resumable = claimlock.NewResumable("checkout", service.runResumable, claimlock.ResumableOptions{
 		Delay: time.Duration(cmp.Or(delay, 2000)) * time.Millisecond,
 	})
+	if timeout, err := strconv.Atoi(os.Getenv("STOP_TIMEOUT_MS")); err == nil {
+		options := claimlock.ResumerOptions{StopTimeout: time.Duration(timeout) * time.Millisecond}
+		resumer, err := claimlock.StartResumer(context.Background(), db, options, service.resumable)
+		if err != nil {
+			log.Fatal(err)
+		}
+		http.HandleFunc("POST /stop", func(http.ResponseWriter, *http.Request) { _ = resumer.Stop() })
+	}
 	http.Handle("POST /checkout", idempotent(service))
 	http.HandleFunc("POST /resume", service.resume)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")

@@ -1,0 +1,119 @@
+package jsonvalue
+
+import (
+	"bytes"
+	"encoding/json"
+	"maps"
+	"math/big"
+	"reflect"
+	"slices"
+	"strconv"
+)
+
+// Changed returns the path of a member of text that decoding it as a T has lost or changed, or "" if there is none.
+// The path of the whole value is "$". Members that only T has are ignored, so that optional ones can be added.
+func Changed[T any](text []byte, decoded T) (path string) {
+	// The check must not fail a program whose own MarshalJSON or UnmarshalJSON panics for a value that it never saw before.
+	defer func() { _ = recover() }()
+	again, err := json.Marshal(decoded)
+	if err != nil || bytes.Equal(again, text) {
+		return ""
+	}
+	stored := tree(text)
+	c := comparison{isRead: func(owner map[string]any, name string) bool {
+		member := owner[name]
+		delete(owner, name)
+		defer func() { owner[name] = member }()
+		var other T
+		return Unmarshal(marshal(stored), &other) != nil || !bytes.Equal(marshal(other), again)
+	}}
+	return c.changed(stored, tree(again), "$")
+}
+
+type comparison struct {
+	// isRead reports whether decoding depends on a member that encoding omits, as it does on a former name.
+	isRead func(owner map[string]any, name string) bool
+}
+
+func (c comparison) changed(stored, kept any, path string) string {
+	switch stored := stored.(type) {
+	case map[string]any:
+		if kept, ok := kept.(map[string]any); ok {
+			return c.changedMember(stored, kept, path)
+		}
+	case []any:
+		if kept, ok := kept.([]any); ok && len(kept) == len(stored) {
+			return c.changedElement(stored, kept, path)
+		}
+	case json.Number:
+		if kept, ok := kept.(json.Number); ok && number(stored).Cmp(number(kept)) == 0 {
+			return ""
+		}
+	}
+	if reflect.DeepEqual(stored, kept) || isEmptyCollection(stored) && isEmptyCollection(kept) {
+		return ""
+	}
+	return path
+}
+
+func (c comparison) changedMember(stored, kept map[string]any, parent string) string {
+	for _, name := range slices.Sorted(maps.Keys(stored)) {
+		member, path := stored[name], parent+"."+name
+		if value, isKept := kept[name]; isKept {
+			if found := c.changed(member, value, path); found != "" {
+				return found
+			}
+		} else if !isOmittable(member) && !c.isRead(stored, name) {
+			return path
+		}
+	}
+	return ""
+}
+
+func (c comparison) changedElement(stored, kept []any, parent string) string {
+	for i := range stored {
+		if found := c.changed(stored[i], kept[i], parent+"["+strconv.Itoa(i)+"]"); found != "" {
+			if slices.Equal(sorted(stored), sorted(kept)) { // A set has no order.
+				return ""
+			}
+			return found
+		}
+	}
+	return ""
+}
+
+// isOmittable is true for the values that omitempty leaves out.
+func isOmittable(value any) bool {
+	return isEmptyCollection(value) || value == false || value == "" || value == json.Number("0")
+}
+
+func isEmptyCollection(value any) bool {
+	v := reflect.ValueOf(value)
+	return value == nil || (v.Kind() == reflect.Map || v.Kind() == reflect.Slice) && v.Len() == 0
+}
+
+func number(text json.Number) *big.Float {
+	value, _ := new(big.Float).SetPrec(256).SetString(text.String())
+	return value
+}
+
+func sorted(elements []any) []string {
+	texts := make([]string, len(elements))
+	for i, element := range elements {
+		texts[i] = string(marshal(element))
+	}
+	slices.Sort(texts)
+	return texts
+}
+
+func tree(text []byte) (value any) {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber()
+	_ = decoder.Decode(&value)
+	return value
+}
+
+func marshal(value any) []byte {
+	text, _ := json.Marshal(value)
+	return text
+}
