@@ -1,8 +1,8 @@
 package io.claimlock;
 
 /**
- * An executor for one connection or transaction that belongs to the caller. The client uses it only
- * while a step runs, and never retries on it in the background.
+ * An executor for one connection or transaction that belongs to the caller. The client never
+ * retries a statement on it.
  */
 @FunctionalInterface
 public interface BoundExecutor<X extends Exception> extends SqlExecutor<X> {

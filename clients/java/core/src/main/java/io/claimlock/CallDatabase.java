@@ -32,7 +32,12 @@ final class CallDatabase<X extends Exception> {
     this.executor = executor;
   }
 
-  /** Whether it must not be used after {@code callOnce} has ended. */
+  /** Whether an executor may be used after {@code callOnce} has ended, and by other threads. */
+  static boolean isShared(SqlExecutor<?> executor) {
+    return executor instanceof CallPool || executor instanceof PoolExecutor;
+  }
+
+  /** Whether it is known to be one connection, on which a retry cannot succeed. */
   boolean isBound() {
     return executor instanceof BoundExecutor;
   }

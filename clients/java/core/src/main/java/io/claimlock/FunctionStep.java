@@ -47,6 +47,11 @@ final class FunctionStep<I, R> extends Step<R> {
     }
   }
 
+  @Override
+  boolean isStrict() {
+    return resumable.isStrict;
+  }
+
   private JsonObject run(JsonObject step, String input) throws Exception {
     claim.markEffect();
     try {

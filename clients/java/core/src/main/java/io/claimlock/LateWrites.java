@@ -74,7 +74,7 @@ final class LateWrites {
   /** Takes over a write that has failed, or could not be tried. */
   void add(LateWrite write, CallDatabase<?> database, Throwable failure) {
     var entry = new Entry(write, database, failure);
-    if (!keep(entry) || database.isBound()) {
+    if (!keep(entry) || !CallDatabase.isShared(database.executor)) {
       entry.report();
     } else {
       enqueue(entry);

@@ -33,7 +33,8 @@ final class OnceStep<T, X extends Exception> extends Step<T> {
       T value = work.run();
       sql.executor().flush();
       Stored stored = encode(name, codec, value);
-      T result = codec.decoder().apply(stored);
+      // Without the check here, only a replay would fail.
+      T result = isStrict() ? decode(stored) : codec.decoder().apply(stored);
       sql.call("claimlock_finish", arguments, stored.json(), stored.types());
       return result;
     } catch (Throwable e) {

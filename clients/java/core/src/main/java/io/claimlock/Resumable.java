@@ -13,7 +13,7 @@ import java.util.function.BooleanSupplier;
 import javax.sql.DataSource;
 
 /**
- * A function whose input is stored with its steps, so that {@link #resume} can finish it after a
+ * A function whose input is stored with its steps, so that a {@link Resumer} can finish it after a
  * crash. A resumer never starts the first step and does start every later one, so make the payment
  * the first. Instances are immutable.
  */
@@ -54,6 +54,7 @@ public final class Resumable<I, R> {
   final Body<I, R> body;
   final Duration delay;
   final Duration giveUpAfter;
+  final boolean isStrict;
 
   private Resumable(
       String name,
@@ -61,7 +62,8 @@ public final class Resumable<I, R> {
       StepCodec<R> result,
       Body<I, R> body,
       Duration delay,
-      Duration giveUpAfter) {
+      Duration giveUpAfter,
+      boolean isStrict) {
     checkArgument(!name.isEmpty(), "a resumable function requires a name");
     checkArgument(delay.toMillis() > 0, "delay must be at least 1 ms, got %s", delay);
     checkArgument(
@@ -72,22 +74,33 @@ public final class Resumable<I, R> {
     this.body = requireNonNull(body);
     this.delay = delay;
     this.giveUpAfter = giveUpAfter;
+    this.isStrict = isStrict;
   }
 
   /** Defines a function. Its name must be unique in the database, and stay the same. */
   public static <I, R> Resumable<I, R> of(
       String name, StepCodec<I> input, StepCodec<R> result, Body<I, R> body) {
-    return new Resumable<>(name, input, result, body, Duration.ofMinutes(1), Duration.ofDays(3));
+    return new Resumable<>(
+        name, input, result, body, Duration.ofMinutes(1), Duration.ofDays(3), false);
   }
 
   /** How long after the latest step a resumer may run it. Doubles with each try. Default: 1 min. */
   public Resumable<I, R> delay(Duration delay) {
-    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter);
+    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter, isStrict);
   }
 
   /** How long after the first run resumers stop trying. Default: 72 h. */
   public Resumable<I, R> giveUpAfter(Duration giveUpAfter) {
-    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter);
+    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter, isStrict);
+  }
+
+  /**
+   * Fails a run before its next step if decoding the input or a result would lose or change a
+   * stored member, as after a field is renamed. The function then stays unfinished. By default,
+   * that only logs a warning.
+   */
+  public Resumable<I, R> strict() {
+    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter, true);
   }
 
   /** Runs the function through a JDBC pool. See the full form. */
@@ -125,7 +138,8 @@ public final class Resumable<I, R> {
 
   /**
    * Runs the unfinished functions that are due, one at a time on this thread, and logs their
-   * failures. It needs no Claimlock server. Call it every minute, outside any transaction.
+   * failures. It is for a scheduler that is used in place of a {@link Resumer}. Call it outside any
+   * transaction.
    *
    * @param isStopping checked before each function. An interrupt also stops it, but can leave a
    *     call pending.
@@ -142,18 +156,27 @@ public final class Resumable<I, R> {
       if (!text(reply, "action").equals("run")) {
         break;
       }
-      JsonObject step = reply.getAsJsonObject("step");
-      try {
-        new Run(step, null).execute(this, calls, text(reply, "input"));
+      if (resumeTaken(calls, reply)) {
         counts.finished++;
-      } catch (Throwable e) {
+      } else {
         counts.failed++;
-        Session.LOG.log(
-            Level.WARNING, "cannot finish \"%s\" with ID %s".formatted(name, text(step, "id")), e);
-        Step.restoreInterrupt(e);
       }
     }
     return counts;
+  }
+
+  /** Runs the function in a reply of {@code claimlock_take}. Returns whether it has finished. */
+  boolean resumeTaken(CallDatabase<?> database, JsonObject reply) {
+    JsonObject step = reply.getAsJsonObject("step");
+    try {
+      new Run(step, null).execute(this, database, text(reply, "input"));
+      return true;
+    } catch (Throwable e) {
+      Session.LOG.log(
+          Level.WARNING, "cannot finish \"%s\" with ID %s".formatted(name, text(step, "id")), e);
+      Step.restoreInterrupt(e);
+      return false;
+    }
   }
 
   String encode(I input) {

@@ -27,6 +27,7 @@ non-sealed class Run implements Steps, StepContext {
   private boolean isStepRunning;
   private boolean hasResult;
   private volatile boolean hasEnded;
+  private volatile boolean isStrict;
 
   Run(JsonObject function, StepContext claim) {
     this.function = function;
@@ -42,8 +43,10 @@ non-sealed class Run implements Steps, StepContext {
 
   final <I, R> R call(Resumable<I, R> resumable, String input) throws Exception {
     try {
-      R result =
-          resumable.body.run(this, resumable.inputCodec.decoder().apply(new Stored(input, "")));
+      isStrict = resumable.isStrict;
+      String subject = "input of \"" + resumable.name + "\"";
+      I value = StoredValue.decode(subject, resumable.inputCodec, new Stored(input, ""), isStrict);
+      R result = resumable.body.run(this, value);
       checkReturn();
       return result;
     } finally {
@@ -78,6 +81,11 @@ non-sealed class Run implements Steps, StepContext {
   @Override
   public LateWrites lateWrites() {
     return claim == null ? LateWrites.OF_RESUMERS : claim.lateWrites();
+  }
+
+  @Override
+  public boolean isStrict() {
+    return isStrict;
   }
 
   private synchronized JsonObject arguments() {

@@ -7,8 +7,8 @@ import javax.sql.DataSource;
 
 /**
  * Runs the statements of {@code once}, {@code callOnce} and {@code fence} on the application's
- * PostgreSQL. After a failure, {@code callOnce} may use an executor later, from another thread,
- * unless it is a {@link BoundExecutor}.
+ * PostgreSQL. It may be a single connection, so the client uses it only while a step runs, unless
+ * it is a {@link PoolExecutor}.
  *
  * @param <X> the driver's exception: an {@link SQLException}, or one that has it among its causes
  */

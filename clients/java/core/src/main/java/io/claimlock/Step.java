@@ -43,9 +43,17 @@ abstract class Step<T> {
   }
 
   final T resolve(JsonObject reply) {
-    T result = codec.decoder().apply(new Stored(text(reply, "result"), text(reply, "types")));
+    T result = decode(new Stored(text(reply, "result"), text(reply, "types")));
     context.resolve(this);
     return result;
+  }
+
+  final T decode(Stored stored) {
+    return StoredValue.decode("result of \"" + name + "\"", codec, stored, isStrict());
+  }
+
+  boolean isStrict() {
+    return context.isStrict();
   }
 
   /** Encodes the result of a step, and checks that it can be decoded, which every replay needs. */

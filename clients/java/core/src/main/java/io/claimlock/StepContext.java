@@ -22,6 +22,11 @@ interface StepContext {
 
   LateWrites lateWrites();
 
+  /** See {@link Resumable#strict}. */
+  default boolean isStrict() {
+    return false;
+  }
+
   // Only a claim needs the rest, because it treats a whole run as one step.
 
   default void markEffect() {}

@@ -98,7 +98,7 @@ public sealed interface Steps permits Claim, Run {
    * every attempt. Both functions receive the {@link Claim#reference}.
    *
    * <p>If this fails or is interrupted before {@code run} starts, or cannot record the result, the
-   * client keeps trying to store that in the background, for up to ten minutes.
+   * client keeps trying to store that on a pool in the background, for up to ten minutes.
    *
    * @param database commits each statement on the primary; usually a {@link CallPool}
    * @param run makes the call. It returns a decline as a result, and throws {@link

@@ -16,6 +16,7 @@ import io.claimlock.LockOptions;
 import io.claimlock.NoEffectException;
 import io.claimlock.OnLeaseOver;
 import io.claimlock.Resumable;
+import io.claimlock.Resumer;
 import io.claimlock.SqlExecutor;
 import io.claimlock.StepCodec;
 import io.claimlock.Steps;
@@ -68,6 +69,7 @@ public final class Checkout extends HttpServlet {
           .delay(
               Duration.ofMillis(
                   Long.parseLong(System.getenv().getOrDefault("RESUME_DELAY_MS", "2000"))));
+  private static final Resumer resumer = Resumer.of(pool(), List.of(checkout));
 
   public static void main(String[] args) throws Exception {
     // HikariCP would log to stdout.
@@ -101,7 +103,9 @@ public final class Checkout extends HttpServlet {
         .addContext("", null)
         .addServletContainerInitializer(
             (classes, context) -> {
-              context.addServlet("checkout", new Checkout()).addMapping("/checkout", "/resume");
+              context
+                  .addServlet("checkout", new Checkout())
+                  .addMapping("/checkout", "/resume", "/stop");
               context
                   .addFilter(
                       "idempotency", IdempotencyFilter.registration(client, options).getFilter())
@@ -109,6 +113,10 @@ public final class Checkout extends HttpServlet {
             },
             null);
     tomcat.start();
+    String stopTimeout = System.getenv("STOP_TIMEOUT_MS");
+    if (stopTimeout != null) {
+      resumer.stopTimeout(Duration.ofMillis(Long.parseLong(stopTimeout))).start();
+    }
     System.out.println("listening on http://127.0.0.1:" + tomcat.getConnector().getLocalPort());
     tomcat.getServer().await();
   }
@@ -118,6 +126,10 @@ public final class Checkout extends HttpServlet {
       throws IOException, ServletException {
     if (request.getServletPath().equals("/resume")) {
       resume(response);
+      return;
+    }
+    if (request.getServletPath().equals("/stop")) {
+      resumer.close();
       return;
     }
     Claim claim = IdempotencyFilter.requireClaim(request);

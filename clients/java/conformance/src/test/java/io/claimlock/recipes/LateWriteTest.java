@@ -18,6 +18,7 @@ import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
 import io.claimlock.Claimlock;
 import io.claimlock.NoEffectException;
+import io.claimlock.PoolExecutor;
 import io.claimlock.SqlExecutor;
 import io.claimlock.StepCodec;
 import java.lang.reflect.InvocationHandler;
@@ -96,7 +97,7 @@ class LateWriteTest {
   }
 
   /** Commits the intent, loses the reply, and then fails until the test ends the outage. */
-  private SqlExecutor<SQLException> failingAfterIntent(DataSource source) {
+  private PoolExecutor<SQLException> failingAfterIntent(DataSource source) {
     return (sql, parameters) -> {
       String reply = isDown.get() ? null : SqlExecutor.of(source).execute(sql, parameters);
       if (reply == null || sql.contains("claimlock_intend")) {
@@ -128,13 +129,17 @@ class LateWriteTest {
     }
   }
 
-  /** Closing makes a last try, unless the executor belongs to the handler. */
+  /** Closing makes a last try, unless the executor may belong to the handler. */
   @ParameterizedTest
-  @ValueSource(strings = {"recovered", "down", "bound"})
+  @ValueSource(strings = {"recovered", "down", "bound", "unmarked"})
   void closingTheClient(String state) throws Exception {
     SqlExecutor<SQLException> failing = failingAfterIntent(database);
     SqlExecutor<?> db =
-        state.equals("bound") ? (BoundExecutor<SQLException>) failing::execute : failing;
+        switch (state) {
+          case "bound" -> (BoundExecutor<SQLException>) failing::execute;
+          case "unmarked" -> (SqlExecutor<SQLException>) failing::execute;
+          default -> failing;
+        };
     assertThatThrownBy(() -> charge(claim, db, LateWriteTest::never)).hasMessage("connection lost");
     isDown.set(state.equals("down"));
     worker.close();

@@ -7,28 +7,40 @@ import static io.claimlock.recipes.Servers.jdbc;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.ObjectMapper;
 import io.claimlock.CallPendingException;
 import io.claimlock.CallPool;
+import io.claimlock.Claimlock;
+import io.claimlock.PoolExecutor;
 import io.claimlock.Resumable;
+import io.claimlock.Resumer;
 import io.claimlock.SqlExecutor;
+import io.claimlock.StepCodec;
+import io.claimlock.spring.ClaimlockAutoConfiguration;
 import io.claimlock.spring.StepJson;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.Optional;
+import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.logging.Logger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
-import org.junit.jupiter.params.provider.ValueSource;
-import org.springframework.boot.autoconfigure.task.TaskSchedulingAutoConfiguration;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
-import org.springframework.scheduling.annotation.SchedulingConfiguration;
 
 /** What is specific to Java in resuming. SpringApplicationTest has the transactions. */
 @Timeout(120)
 class ResumableTest {
+  private static final Logger logger = Logger.getLogger("io.claimlock");
+
   private final String name = UUID.randomUUID().toString();
   private final CallPool calls = CallPool.of(database);
 
@@ -54,11 +66,11 @@ class ResumableTest {
     return Resumable.of(name, TEXT, TEXT, body);
   }
 
-  @ParameterizedTest
-  @ValueSource(classes = {SpringResumer.class, Resumer.class})
-  void shutdownFinishesOnlyTheRunningFunction(Class<?> recipe) throws Exception {
-    Servers.assertDocumented(recipe);
-    var started = new CountDownLatch(1);
+  /** tests/system/effects has the rest of the resumer's behaviour. */
+  @Test
+  void springFinishesTheRunningFunctionsAtShutdown() throws Exception {
+    Servers.assertDocumented(ResumerConfiguration.class);
+    var started = new CountDownLatch(2);
     var closing = new CountDownLatch(1);
     Thread closer = Thread.currentThread();
     var checkout =
@@ -72,28 +84,81 @@ class ResumableTest {
               }
               return charge;
             });
-    try (var unused = recipe == Resumer.class ? Resumer.start(checkout, calls) : spring(checkout)) {
+    try (var beans = new AnnotationConfigApplicationContext()) {
+      beans.register(ClaimlockAutoConfiguration.class, ResumerConfiguration.class);
+      beans.registerBean(Claimlock.class, () -> new Claimlock(Servers.server.settings()));
+      beans.registerBean(CallPool.class, () -> calls);
+      beans.registerBean(Resumable.class, () -> checkout);
+      beans.refresh();
       started.await();
       closing.countDown();
     }
-    assertThat(
-            jdbc.queryForList(
-                "SELECT tries FROM claimlock_unfinished WHERE name = ?", Integer.class, name))
-        .containsExactly(0);
+    assertThat(jdbc.queryForList("SELECT id FROM claimlock_unfinished WHERE name = ?", name))
+        .isEmpty();
   }
 
-  private AutoCloseable spring(Resumable<?, ?> checkout) {
-    var beans = new AnnotationConfigApplicationContext();
-    beans.register(SchedulingConfiguration.class, TaskSchedulingAutoConfiguration.class);
-    beans.registerBean(SpringResumer.class, checkout, calls);
-    beans.refresh();
-    return beans;
+  record Renamed(long amountCents) {}
+
+  record Aliased(@JsonAlias("cents") long amountCents) {}
+
+  record Extended(long cents, String note, Set<Integer> items) {}
+
+  @ParameterizedTest
+  @CsvSource(
+      delimiter = '|',
+      value = {
+        "Renamed  | {\"cents\": 4200}                        | $.cents",
+        "Extended | {\"cents\": 42.5}                        | $.cents",
+        "Extended | {\"cents\": null}                        | $.cents",
+        "Extended | {\"cents\": 4200, \"items\": [1, 1]}     | $.items",
+        "Extended | {\"cents\": 4200.0, \"items\": [9, 2, 1]}|",
+        "Aliased  | {\"cents\": 4200}                        |",
+      })
+  void changedType(String type, String stored, String lost) throws Exception {
+    var mapper = new ObjectMapper().disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES);
+    StepCodec<?> codec = StepJson.of(Class.forName(getClass().getName() + "$" + type), mapper);
+    var log = new ArrayList<String>();
+    logger.setFilter(entry -> !log.add(entry.getMessage() + entry.getThrown()));
+    try {
+      for (boolean isInput : List.of(true, false)) {
+        crashed(1, null);
+        jdbc.update(
+            isInput
+                ? "UPDATE claimlock_resumables SET input = ? WHERE name = ?"
+                : "UPDATE claimlock_effects SET result = ? WHERE resumable IN"
+                    + " (SELECT id FROM claimlock_resumables WHERE name = ?)",
+            stored,
+            name);
+        Resumable<?, String> lenient = isInput ? reading(codec, TEXT) : reading(TEXT, codec);
+        for (var checkout :
+            lost == null ? List.of(lenient.strict()) : List.of(lenient.strict(), lenient)) {
+          log.clear();
+          function(null);
+          assertThat(checkout.resume(calls).finished())
+              .isEqualTo(lost == null || checkout.equals(lenient) ? 1 : 0);
+          assertThat(log).hasSize(lost == null ? 0 : 1).allMatch(line -> line.contains(lost + ","));
+        }
+      }
+    } finally {
+      logger.setFilter(null);
+    }
+  }
+
+  private <I, T> Resumable<I, String> reading(StepCodec<I> input, StepCodec<T> charge) {
+    return Resumable.of(
+        name,
+        input,
+        TEXT,
+        (steps, cart) -> {
+          steps.callOnceOn(calls, "charge", charge, r -> null, r -> Optional.empty());
+          return "ordered";
+        });
   }
 
   @Test
   void withdrawsAfterAnOutage() throws Exception {
     var statements = new AtomicInteger();
-    SqlExecutor<SQLException> flaky =
+    PoolExecutor<SQLException> flaky =
         (sql, parameters) -> {
           // After the intent, confirm, unsent and the first withdrawal fail.
           int number = statements.incrementAndGet();
@@ -116,5 +181,10 @@ class ResumableTest {
         .hasMessageContaining("lose its types");
     assertThatThrownBy(() -> untyped.run(null, calls, 1)).hasMessageContaining("requires a claim");
     assertThatThrownBy(() -> untyped.delay(Duration.ZERO)).hasMessageContaining("at least 1 ms");
+    SqlExecutor<SQLException> unmarked = calls::execute;
+    assertThatThrownBy(() -> Resumer.of(unmarked, List.of(untyped)))
+        .hasMessageContaining("needs a pool");
+    assertThatThrownBy(() -> Resumer.of(calls, List.of(untyped, untyped)))
+        .hasMessageContaining("its own name");
   }
 }

@@ -16,8 +16,11 @@ import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 
-/** Provides the rollback rule of {@code once}, and on request the pool of {@code callOnce}. */
-@Import({StepConfiguration.Rollback.class, StepConfiguration.Pool.class})
+/**
+ * Provides the rollback rule of {@code once}, the resumers' lifecycle, and on request the pool of
+ * {@code callOnce}.
+ */
+@Import({StepConfiguration.Rollback.class, StepConfiguration.Pool.class, ResumerLifecycle.class})
 final class StepConfiguration {
   @Configuration(proxyBeanMethods = false)
   @ConditionalOnClass(name = "org.springframework.transaction.annotation.RollbackOn")
