@@ -218,6 +218,8 @@ fn checkout() -> Vec<Trial> {
     let mut tests = vec![
         pytest("python", "schema", ""),
         pytest("python", "resumable_schema", ""),
+        pytest("python", "schedule", ""),
+        pytest("python", "administration", ""),
         pytest("python", "function_bodies", ""),
         pytest("python", "upgrade", ""),
         pytest("python", "rolling_deployment", ""),
@@ -232,7 +234,13 @@ fn checkout() -> Vec<Trial> {
     ];
     for language in ["rust", "typescript", "python", "go", "java"] {
         let group = format!("conformance::{language}");
-        let subjects = ["clients", "resumable", "database_faults", "released_rows"];
+        let subjects = [
+            "clients",
+            "resumable",
+            "resumer",
+            "database_faults",
+            "released_rows",
+        ];
         tests.extend(subjects.map(|subject| pytest(&group, subject, language)));
     }
     tests

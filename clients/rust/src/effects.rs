@@ -1,7 +1,7 @@
 //! Effects that happen once, and fenced transactions, in the application's PostgreSQL database.
 //!
 //! The `effects` feature adds `once` and `call_once` to claims, and `fence` to locks. A *step* is
-//! one named use of `once` or `call_once`. A `Resumable` is a function of steps that the application
+//! one named use of `once` or `call_once`. A `Resumable` is a function of steps that a `Resumer`
 //! can finish after a crash. The features `tokio-postgres`, `deadpool-postgres` and `sqlx` also adapt
 //! those crates. The database needs the output of `claimlock schema`.
 
@@ -33,6 +33,8 @@ pub(crate) mod rehearsal;
 #[cfg(feature = "effects")]
 mod resumable;
 #[cfg(feature = "effects")]
+mod resumer;
+#[cfg(feature = "effects")]
 mod run;
 #[cfg(feature = "effects")]
 mod session;
@@ -40,6 +42,8 @@ mod session;
 mod sqlx;
 #[cfg(feature = "effects")]
 mod step;
+#[cfg(feature = "effects")]
+mod stored;
 
 #[cfg(feature = "sqlx")]
 pub use self::sqlx::{SqlxConnection, SqlxTransaction};
@@ -50,6 +54,7 @@ pub use {
     fence::Leadership,
     pool::Pool,
     resumable::{AnyClaim, Resumable, Resumed},
+    resumer::Resumer,
     run::Steps,
     step::Step,
 };

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{BoxError, Extension, Router};
-use claimlock_client::effects::{Recovery, Resumable, Step, Steps};
+use claimlock_client::effects::{Recovery, Resumable, Resumer, Step, Steps};
 use claimlock_client::middleware::{Claimed, IdempotencyLayer};
 use claimlock_client::{Acquisition, Client, Lock, Policy, Settings, WorkError};
 use claimlock_conformance::report::line;
@@ -22,6 +22,8 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_postgres::NoTls;
 use tokio_postgres::types::Type;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use url::Url;
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -42,6 +44,8 @@ struct Options {
     starvation_timeout_ms: Option<u64>,
     #[arg(long, env = "RESUME_DELAY_MS", default_value_t = 2000)]
     resume_delay_ms: u64,
+    #[arg(long, env = "STOP_TIMEOUT_MS")]
+    stop_timeout_ms: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -91,11 +95,24 @@ async fn main() -> Result<(), BoxError> {
             app.perform(Under::Function(&steps), actions).await
         }
     });
-    let function = function.delay(Duration::from_millis(options.resume_delay_ms));
+    let function = Arc::new(function.delay(Duration::from_millis(options.resume_delay_ms)));
+    let stop = CancellationToken::new();
+    let resuming = TaskTracker::new();
+    if let Some(millis) = options.stop_timeout_ms {
+        let resumer = Resumer::new(app.pool.clone()).with(function.clone());
+        let resumer = resumer.stop_timeout(Duration::from_millis(millis));
+        resuming.spawn(resumer.run_until(stop.clone().cancelled_owned()));
+    }
+    let stop_resumer = async move || {
+        stop.cancel();
+        resuming.close();
+        resuming.wait().await;
+    };
     let routes = Router::new()
         .route("/checkout", post(protect))
         .route("/resume", post(resume))
-        .layer(Extension(Arc::new(function)))
+        .route("/stop", post(stop_resumer))
+        .layer(Extension(function))
         .with_state(app);
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     line(&format!("listening on http://{}", listener.local_addr()?))?;

@@ -4,8 +4,8 @@
 pub mod bank;
 #[path = "recipes/bb8.rs"]
 pub mod bb8;
-#[path = "recipes/interval.rs"]
-pub mod interval;
+#[path = "recipes/resumer.rs"]
+pub mod resumer;
 #[path = "recipes/sqlx.rs"]
 pub mod shop;
 
@@ -15,7 +15,7 @@ fn page_shows_the_tested_code() {
     for recipe in [
         include_str!("recipes/bank.rs"),
         include_str!("recipes/bb8.rs"),
-        include_str!("recipes/interval.rs"),
+        include_str!("recipes/resumer.rs"),
         include_str!("recipes/sqlx.rs"),
     ] {
         assert!(page.contains(recipe), "the page lacks:\n{recipe}");

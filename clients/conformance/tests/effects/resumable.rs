@@ -1,7 +1,7 @@
 //! Resumable functions: the test kit, and what the shared tests cannot see through HTTP.
 
 use crate::pools::{deadpool, sqlx_pool};
-use crate::recipes::{interval::resume_forever, shop::Checkout};
+use crate::recipes::{resumer, shop::Checkout};
 use crate::{Fixture, count, find, insert, require_send, time_out};
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -12,6 +12,8 @@ use claimlock_client::middleware::{Claimed, IdempotencyLayer};
 use claimlock_client::testing::{NoDatabase, Rehearsal, rehearse};
 use claimlock_client::{Effect, Policy, Request, Response, WorkError};
 use futures_util::{FutureExt as _, future::join};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -66,6 +68,7 @@ async fn rehearsed(
             write("order", false).await?
         }
         "used twice" => write("order", false).await?,
+        "not awaited" => drop(write("invoice", false)),
         "outside a step" => note("!"),
         "skipped" if run > 4 => return Ok(0.0),
         "endless" => {
@@ -92,6 +95,7 @@ async fn rehearsal_catches_mistakes() {
         ("skipped", r#"skipped step "stock""#),
         ("endless", "same step names"),
         ("used twice", r#""order" is used twice"#),
+        ("not awaited", r#""invoice" was never awaited"#),
         ("not found", "recover did not find"),
         ("swallowed", r#"ignored the failure of step "charge""#),
         ("parallel", "while another step is running"),
@@ -134,6 +138,7 @@ fn checkout(url: &str) -> Resumable<f64, i64> {
             match steps.key() {
                 "parallel" => drop(join(call("a"), call("b")).await),
                 "dropped step" => drop(call("a").now_or_never()),
+                "not awaited" => drop(call("a")),
                 "dropped run" => std::future::pending().await,
                 _ => {}
             }
@@ -160,6 +165,7 @@ async fn run_cases(f: &Fixture, db: &tokio_postgres::Client, executor: &impl Exe
         ("correct", "ok"),
         ("dropped run", "is pending: it was cancelled"),
         ("dropped step", r#"ignored the failure of step "a""#),
+        ("not awaited", r#""a" was never awaited"#),
         ("parallel", "while another step is running"),
         ("no commit", r#""order" is not committed"#),
         ("ignored SQL error", r#""order" is not committed"#),
@@ -234,7 +240,7 @@ async fn run_uses_every_kind_of_claim() {
 }
 
 #[tokio::test]
-async fn resumer_stops_between_functions() {
+async fn resuming_stops_between_functions() {
     let (f, db) = Fixture::start().await;
     let (pool, stop) = (sqlx_pool(&f.url), CancellationToken::new());
     let shared = (pool.clone(), stop.clone());
@@ -256,13 +262,81 @@ async fn resumer_stops_between_functions() {
     }
     let make_due = "UPDATE claimlock_resumables SET due_at = created_at";
     db.batch_execute(make_due).await.unwrap();
-    require_send(resume_forever(&checkout, &pool, stop)).await;
-    assert_eq!(count(&db, "claimlock_unfinished").await, 3);
+    let resumed = checkout
+        .resume_until(&pool, 100, stop.cancelled())
+        .await
+        .unwrap();
+    assert_eq!((resumed.finished, resumed.failed), (1, 1));
     let resumed = checkout
         .resume_until(&pool, 1, std::future::pending())
         .await
         .unwrap();
     assert_eq!((resumed.finished, resumed.failed), (1, 0));
+
+    // tests/system/effects has the rest of the resumer's behaviour.
+    let stop = CancellationToken::new();
+    let resuming = resumer::start(Arc::new(checkout), pool, stop.clone());
+    while count(&db, "claimlock_unfinished").await > 1 {}
+    stop.cancel();
+    assert!(resuming.await.unwrap());
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Cart {
+    #[serde(alias = "price")]
+    amount_cents: u64,
+    rate: f32,
+    items: BTreeSet<u8>,
+}
+
+#[tokio::test]
+async fn changed_type_fails_only_a_strict_function() {
+    let (f, db) = Fixture::start().await;
+    let pool = deadpool(&f.url);
+    let define = |is_broken: bool| {
+        let pool = pool.clone();
+        Resumable::<Cart, ()>::new("checkout", move |steps, _| {
+            let pool = pool.clone();
+            async move {
+                let recover = async |_| Err::<_, BoxError>("unused".into());
+                steps
+                    .call_once(&pool, "charge", async |_| Ok(Cart::default()), recover)
+                    .await?;
+                if is_broken { Err("bug".into()) } else { Ok(()) }
+            }
+        })
+    };
+    for place in [
+        "claimlock_resumables SET input",
+        "claimlock_effects SET result",
+    ] {
+        for (stored, lost) in [
+            (r#"{"cents": 4200}"#, Some("/cents")),
+            (r#"{"rate": 16777217}"#, Some("/rate")),
+            (r#"{"items": [1, 1]}"#, Some("/items")),
+            (
+                r#"{"price": 4200, "rate": 2, "items": [2, 1], "note": null}"#,
+                None,
+            ),
+        ] {
+            let claim = f.claim(&Request::new(format!("{place} {stored}"))).await;
+            let run = async |function: Resumable<Cart, ()>| {
+                let result = function.run(&claim, &pool, Cart::default()).await;
+                result.map_err(|error| error.to_string())
+            };
+            run(define(true)).await.unwrap_err();
+            db.batch_execute(&format!("UPDATE {place} = '{stored}'"))
+                .await
+                .unwrap();
+            let outcome = run(define(false).strict()).await;
+            assert_eq!(outcome.is_ok(), lost.is_none(), "{stored}: {outcome:?}");
+            if let Some(member) = lost {
+                assert!(outcome.unwrap_err().contains(member), "{stored}");
+                run(define(false)).await.unwrap();
+            }
+        }
+    }
 }
 
 #[test]

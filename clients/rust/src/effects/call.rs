@@ -3,7 +3,7 @@
 use super::late::{LateWrite, WITHDRAW};
 use super::owner::Owner;
 use super::session::Session;
-use super::step::{RESULT, Running, Step, encode, stored_result};
+use super::step::{RESULT, Running, Step, encode};
 use super::{BoxError, DatabaseError, EffectError, Executor};
 use crate::{Claim, Effect, WorkError};
 use serde::Serialize;
@@ -116,7 +116,7 @@ impl<'a, D: Executor> Call<'a, D> {
         match reply["action"].as_str() {
             Some("run") => {}
             Some("recover") => return Err(self.pending("the provider has no record of it yet")),
-            _ => return stored_result(&reply),
+            _ => return self.step.stored_result(&reply),
         }
 
         let tries = reply["tries"].to_string();
@@ -196,7 +196,7 @@ impl<'a, D: Executor> Call<'a, D> {
             }
             result => {
                 let reply = self.step.parse(RECORD, result);
-                let stored = reply.and_then(|reply| stored_result(&reply));
+                let stored = reply.and_then(|reply| self.step.stored_result(&reply));
                 stored.map_err(|error| self.pending(error))
             }
         }

@@ -20,6 +20,8 @@ pub(super) struct Owner {
     /// The JSON object from which each step builds the first parameter of its statements.
     pub(super) arguments: Value,
     pub(super) late_writes: LateWrites,
+    /// See [`Resumable::strict`](super::Resumable::strict).
+    pub(super) is_strict: bool,
     /// `None` for a resumer, which has no claim.
     progress: Option<Arc<Mutex<Progress>>>,
 }
@@ -45,6 +47,7 @@ impl Owner {
                 "retention_ms": millis_or(claim.message().retention, DEFAULT_RETENTION),
             }),
             late_writes: claim.client.shared.late_writes.clone(),
+            is_strict: false,
             progress: Some(claim.progress.clone()),
         })
     }
@@ -57,6 +60,7 @@ impl Owner {
             identity: (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?,
             arguments: arguments.clone(),
             late_writes: late_writes.clone(),
+            is_strict: false,
             progress: None,
         })
     }
@@ -68,6 +72,10 @@ impl Owner {
             owner.arguments[name] = value;
         }
         owner
+    }
+
+    pub(super) fn strict(self, is_strict: bool) -> Self {
+        Self { is_strict, ..self }
     }
 
     pub(super) fn progress(&self) -> Option<MutexGuard<'_, Progress>> {

@@ -4,7 +4,8 @@ use super::executor::{classify, millis};
 use super::late::LateWrites;
 use super::owner::Owner;
 use super::run::{Steps, Store};
-use super::step::{Running, decode, encode, parse_reply, stored_result};
+use super::step::{Running, encode, parse_reply};
+use super::stored::restore;
 use super::{BoxError, EffectError, Executor};
 use crate::Claim;
 use futures_util::future::{BoxFuture, FutureExt as _};
@@ -46,18 +47,19 @@ impl<C: AnyClaim> AnyClaim for &C {
 
 type Function<I, T, E> = dyn Fn(Steps, I) -> BoxFuture<'static, Result<T, E>> + Send + Sync;
 
-/// A function whose input `I` is stored with its steps, so that a *resumer* can finish it if the
+/// A function whose input `I` is stored with its steps, so that a [`Resumer`](super::Resumer) can finish it if the
 /// caller crashes. Create it once, and share it in an `Arc`.
 ///
 /// **A resumer never starts the first step, and does start every later one**, so the payment must be
 /// the first. Return a decline as a result `T`: an error means "try again".
 pub struct Resumable<I, T, E = BoxError> {
-    name: String,
+    pub(super) name: String,
     function: Box<Function<I, T, E>>,
-    delay: Duration,
+    pub(super) delay: Duration,
     give_up_after: Duration,
+    is_strict: bool,
     /// A resumer's. Those of `run` belong to the claim's client.
-    late_writes: LateWrites,
+    pub(super) late_writes: LateWrites,
 }
 
 /// The numbers of functions that [`Resumable::resume`] has run.
@@ -92,6 +94,7 @@ where
             function: Box::new(move |steps, input| function(steps, input).boxed()),
             delay: Duration::from_secs(60),
             give_up_after: Duration::from_secs(72 * 3600),
+            is_strict: false,
             late_writes: LateWrites::default(),
         }
     }
@@ -119,6 +122,15 @@ where
         self
     }
 
+    /// Fails a run before its next step if decoding the input or a result would lose or change a
+    /// stored member, as after a field is renamed. The function then stays unfinished. By default,
+    /// that only logs a warning.
+    #[must_use]
+    pub fn strict(mut self) -> Self {
+        self.is_strict = true;
+        self
+    }
+
     /// Stores `input` and runs the function, or returns its stored result. Every run gets the first
     /// input that was stored. Input and result are unencrypted JSON of at most 64 KiB.
     ///
@@ -135,7 +147,8 @@ where
         database: &impl Executor,
         input: I,
     ) -> Result<T, E> {
-        let owner = Owner::of(claim.claimlock_use())?.with([
+        let owner = Owner::of(claim.claimlock_use())?.strict(self.is_strict);
+        let owner = owner.with([
             ("version", json!(SCHEMA_VERSION)),
             ("function", json!(self.name)),
             ("delay_ms", json!(millis(self.delay))),
@@ -162,7 +175,7 @@ where
         let (input, _) = encode(INPUT, input)?;
         let opened = step.query(database, OPEN, &[&input]).await?;
         if opened["action"] != "run" {
-            return stored_result(&opened).map(Ok);
+            return step.stored_result(&opened).map(Ok);
         }
         step.owner.mark_worked();
         step.mark_pending();
@@ -175,14 +188,14 @@ where
             Ok(reply) if reply["action"] == "replay" => {
                 let (reference, error): (_, BoxError) = (&step.reference, failure.into());
                 tracing::warn!(reference, %error, "run failed, but its function has a result");
-                stored_result(&reply).map(Ok)
+                step.stored_result(&reply).map(Ok)
             }
             _ => Err(step.in_flight(true, failure.into())),
         }
     }
 
-    /// Finishes up to 100 functions that are due, one at a time. Call this every minute. It needs no
-    /// Claimlock server, and several processes may call it at once.
+    /// Finishes up to 100 functions that are due, one at a time, for a scheduler that is used in place
+    /// of a [`Resumer`](super::Resumer). Several processes may call it at once.
     ///
     /// Dropping the future can leave a call pending, so stop it with [`Self::resume_until`].
     ///
@@ -211,22 +224,31 @@ where
             if taken["action"] != "run" {
                 break;
             }
-            let run = AssertUnwindSafe(async {
-                let owner = Owner::resumer(&taken["step"], &self.late_writes);
-                let owner = owner.ok_or("the stored identity is invalid")?;
-                let result = self.perform(&self.start(&owner), database, &taken).await;
-                result.map(drop).map_err(Into::<BoxError>::into)
-            });
-            let result = run.catch_unwind().await;
-            if let Err(error) = result.unwrap_or_else(|_| Err("the function panicked".into())) {
-                let (function, reference) = (&self.name, taken["step"]["id"].as_str());
-                tracing::warn!(function, reference, %error, "failed to resume function");
-                resumed.failed += 1;
-            } else {
+            if self.resume_taken(database, &taken).await {
                 resumed.finished += 1;
+            } else {
+                resumed.failed += 1;
             }
         }
         Ok(resumed)
+    }
+
+    /// Runs the function in a reply of `claimlock_take`. Returns whether it has finished.
+    pub(super) async fn resume_taken(&self, database: &impl Executor, taken: &Value) -> bool {
+        let run = AssertUnwindSafe(async {
+            let owner = Owner::resumer(&taken["step"], &self.late_writes);
+            let owner = owner.ok_or("the stored identity is invalid")?;
+            let owner = owner.strict(self.is_strict);
+            let result = self.perform(&self.start(&owner), database, taken).await;
+            result.map(drop).map_err(Into::<BoxError>::into)
+        });
+        let result = run.catch_unwind().await;
+        let result = result.unwrap_or_else(|_| Err("the function panicked".into()));
+        if let Err(error) = &result {
+            let (function, reference) = (&self.name, taken["step"]["id"].as_str());
+            tracing::warn!(function, reference, %error, "failed to resume function");
+        }
+        result.is_ok()
     }
 
     /// Like [`Client::finish`](crate::Client::finish), for the late writes of a resumer's calls.
@@ -250,7 +272,7 @@ where
         let (result, done) = self.call(Store::Database(owner.clone()), input).await?;
         let owner = owner.with([("done", json!(done))]);
         let closed = (self.start(&owner).query(database, CLOSE, &[&result, ""])).await?;
-        Ok(stored_result(&closed)?)
+        Ok(step.stored_result(&closed)?)
     }
 
     /// Returns the result as JSON, and the steps' names.
@@ -258,7 +280,7 @@ where
         let steps = Steps::new(store);
         let run = steps.0.clone();
         let _ending = run.ended.clone().drop_guard();
-        let input = decode(INPUT, input)?;
+        let input = restore(INPUT, input, self.is_strict)?;
         let result = (self.function)(steps, input).await?;
         let done = run.end()?;
         Ok((encode(OUTPUT, result)?.0, done))

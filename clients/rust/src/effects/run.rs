@@ -51,6 +51,29 @@ struct Turn<'a> {
     _held: tokio::sync::MutexGuard<'a, ()>,
 }
 
+/// A step whose future has not been polled. If it is dropped first, the step has failed.
+struct Requested<'a> {
+    run: &'a Run,
+    name: Option<String>,
+}
+
+impl<'a> Requested<'a> {
+    fn enter(mut self) -> Result<Turn<'a>, EffectError> {
+        self.run.enter(&self.name.take().unwrap_or_default())
+    }
+}
+
+impl Drop for Requested<'_> {
+    fn drop(&mut self) {
+        let Some(name) = self.name.take() else { return };
+        let History { done, failed } = &mut *self.run.history();
+        if !done.contains(&name) {
+            let error = format!("step {name:?} was never awaited, so it has not happened");
+            failed.push((name, EffectError::Usage(error)));
+        }
+    }
+}
+
 impl Turn<'_> {
     fn place(&self) -> Place<'_> {
         Place {
@@ -94,12 +117,12 @@ impl Steps {
     /// # Errors
     ///
     /// Returns the error of `work`, or an [`EffectError`]. Roll back after either.
-    pub async fn once<'a, D, T, E, F>(
+    pub fn once<'a, D, T, E, F>(
         &self,
         transaction: &'a D,
         step: impl Into<Step>,
         work: impl FnOnce(&'a D) -> F,
-    ) -> Result<T, E>
+    ) -> impl Future<Output = Result<T, E>>
     where
         D: Transaction,
         T: Serialize + DeserializeOwned,
@@ -107,22 +130,25 @@ impl Steps {
         F: Future<Output = Result<T, E>>,
     {
         let step: Step = step.into();
-        let turn = self.0.enter(&step.name)?;
-        let result = match &self.0.store {
-            Store::Database(owner) => {
-                let owner = owner.with([("done", json!(turn.done))]);
-                owner.once(transaction, step, work).await
-            }
-            Store::Memory(memory) => memory.once(&turn.place(), || work(transaction)).await,
-        };
-        let error = match &result {
-            Ok(Ok(_)) => None,
-            // The function owns this error, so it cannot be returned a second time.
-            Ok(Err(error)) => Some(ignored(&turn.name, error)),
-            Err(error) => Some(error.clone()),
-        };
-        self.0.leave(turn, error);
-        result?
+        let requested = self.0.request(&step);
+        async move {
+            let turn = requested.enter()?;
+            let result = match &self.0.store {
+                Store::Database(owner) => {
+                    let owner = owner.with([("done", json!(turn.done))]);
+                    owner.once(transaction, step, work).await
+                }
+                Store::Memory(memory) => memory.once(&turn.place(), || work(transaction)).await,
+            };
+            let error = match &result {
+                Ok(Ok(_)) => None,
+                // The function owns this error, so it cannot be returned a second time.
+                Ok(Err(error)) => Some(ignored(&turn.name, error)),
+                Err(error) => Some(error.clone()),
+            };
+            self.0.leave(turn, error);
+            result?
+        }
     }
 
     /// See [`Claim::call_once`](crate::Claim::call_once). `recover` must look the call up, and never
@@ -131,13 +157,13 @@ impl Steps {
     /// # Errors
     ///
     /// Fails with [`EffectError::InFlight`] if the result is unknown.
-    pub async fn call_once<T, E, R, F>(
+    pub fn call_once<T, E, R, F>(
         &self,
         database: &impl Executor,
         step: impl Into<Step>,
         run: impl FnOnce(String) -> R,
         recover: impl FnOnce(String) -> F,
-    ) -> Result<T, EffectError>
+    ) -> impl Future<Output = Result<T, EffectError>>
     where
         T: Serialize + DeserializeOwned,
         E: Into<BoxError>,
@@ -145,18 +171,21 @@ impl Steps {
         F: Future<Output = Result<Recovery<T>, E>>,
     {
         let step: Step = step.into();
-        let turn = self.0.enter(&step.name)?;
-        let result = match &self.0.store {
-            Store::Database(owner) => {
-                let owner = owner.with([("done", json!(turn.done))]);
-                let mut call = Call::start(&owner, database, step);
-                let result = call.perform(run, recover).await;
-                call.end(result).await
-            }
-            Store::Memory(memory) => memory.call_once(&turn.place(), run, recover).await,
-        };
-        self.0.leave(turn, result.as_ref().err().cloned());
-        result
+        let requested = self.0.request(&step);
+        async move {
+            let turn = requested.enter()?;
+            let result = match &self.0.store {
+                Store::Database(owner) => {
+                    let owner = owner.with([("done", json!(turn.done))]);
+                    let mut call = Call::start(&owner, database, step);
+                    let result = call.perform(run, recover).await;
+                    call.end(result).await
+                }
+                Store::Memory(memory) => memory.call_once(&turn.place(), run, recover).await,
+            };
+            self.0.leave(turn, result.as_ref().err().cloned());
+            result
+        }
     }
 }
 
@@ -169,6 +198,13 @@ impl fmt::Debug for Steps {
 impl Run {
     fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().expect("mutex poisoned")
+    }
+
+    fn request(&self, step: &Step) -> Requested<'_> {
+        Requested {
+            run: self,
+            name: Some(step.name.clone()),
+        }
     }
 
     fn enter(&self, name: &str) -> Result<Turn<'_>, EffectError> {

@@ -3,6 +3,7 @@
 use super::executor::{classify, log_notices, millis};
 use super::owner::Owner;
 use super::progress::Use;
+use super::stored::restore;
 use super::{BoxError, DatabaseError, EffectError, Executor, RETRY_AFTER, Transaction};
 use crate::Claim;
 use crate::internal::ids;
@@ -122,6 +123,10 @@ impl Owner {
             Ok(result) => encode(RESULT, result)?,
             Err(error) => return Ok(Err(error)),
         };
+        if self.is_strict {
+            // Otherwise only a replay would fail.
+            restore::<T>(RESULT, &text, true)?;
+        }
         step.query(transaction, FINISH, &[&text, ""]).await?;
         Ok(Ok(result))
     }
@@ -187,16 +192,25 @@ impl<'a> Running<'a> {
     }
 
     /// Returns the stored result, or `None` if the callback may run.
-    async fn begin<T: DeserializeOwned>(
+    async fn begin<T: Serialize + DeserializeOwned>(
         &self,
         transaction: &impl Executor,
     ) -> Result<Option<T>, EffectError> {
         let reply = self.query(transaction, BEGIN, &[]).await?;
         if reply["action"] != "run" {
-            return stored_result(&reply).map(Some);
+            return self.stored_result(&reply).map(Some);
         }
         self.owner.start_work()?;
         Ok(None)
+    }
+
+    pub(super) fn stored_result<T: Serialize + DeserializeOwned>(
+        &self,
+        reply: &Value,
+    ) -> Result<T, EffectError> {
+        let what = format!("the stored result of step {}", self.reference);
+        let text = reply["result"].as_str().unwrap_or_default();
+        restore(&what, text, self.owner.is_strict)
     }
 
     pub(super) async fn query(
@@ -256,8 +270,4 @@ pub(super) fn decode<T: DeserializeOwned>(what: &str, text: &str) -> Result<T, E
     serde_json::from_str(text).map_err(|error| {
         EffectError::Usage(format!("{what} cannot be restored from JSON: {error}"))
     })
-}
-
-pub(super) fn stored_result<T: DeserializeOwned>(reply: &Value) -> Result<T, EffectError> {
-    decode(RESULT, reply["result"].as_str().unwrap_or_default())
 }

@@ -8,7 +8,7 @@ pub type Checkout = Resumable<u64, Option<i64>>;
 
 pub struct Shop {
     pub db: PgPool,
-    pub calls: PgPool, // a small pool, only for call_once, run and resume
+    pub calls: PgPool, // a small pool, only for call_once, run and the resumer
     pub bank: Bank,
 }
 
@@ -16,6 +16,7 @@ pub fn checkout(shop: Arc<Shop>) -> Checkout {
     Resumable::new("checkout", move |steps, cents| {
         place_order(shop.clone(), steps, cents)
     })
+    .strict()
 }
 
 async fn place_order(shop: Arc<Shop>, steps: Steps, cents: u64) -> Result<Option<i64>, BoxError> {

@@ -1,0 +1,203 @@
+//! The background resumer. `docs/internals/step-protocol.md` specifies its protocol.
+
+use super::executor::classify;
+use super::late::LateWrites;
+use super::step::parse_reply;
+use super::{BoxError, EffectError, Executor as _, Pool, Resumable};
+use futures_util::future::{BoxFuture, FutureExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+const TAKE_ANY: &str = "SELECT claimlock_take_any($1, $2)";
+const POSTPONE: &str = "SELECT claimlock_postpone($1)";
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Finishes the [`Resumable`] functions that are due. It needs version 3 of the schema, and no
+/// Claimlock server. Failures are logged with `tracing`, and never end it.
+#[must_use = "a resumer does nothing until `run_until` is awaited"]
+pub struct Resumer<P> {
+    pool: P,
+    functions: BTreeMap<String, Function<P>>,
+    concurrency: usize,
+    stop_timeout: Duration,
+    interval: Duration,
+}
+
+struct Function<P> {
+    /// Takes a reply of `claimlock_take_any`, and returns whether the function has finished.
+    resume: Box<dyn Fn(P, Value) -> BoxFuture<'static, bool> + Send + Sync>,
+    late_writes: LateWrites,
+}
+
+/// The tasks of the running functions. Each returns its ticket.
+#[derive(Default)]
+struct Runs {
+    tasks: JoinSet<String>,
+    tickets: BTreeSet<String>,
+}
+
+impl Runs {
+    /// Waits for a run to end. Returns false if none is running.
+    async fn reap(&mut self) -> bool {
+        let ended = self.tasks.join_next().await;
+        if let Some(Ok(ticket)) = &ended {
+            self.tickets.remove(ticket);
+        }
+        ended.is_some()
+    }
+}
+
+impl<P: Pool> Resumer<P> {
+    /// Takes a pool as for [`Claim::call_once`](crate::Claim::call_once).
+    pub fn new(pool: P) -> Self {
+        Self {
+            pool,
+            functions: BTreeMap::new(),
+            concurrency: 8,
+            stop_timeout: Duration::from_secs(20),
+            interval: POLL_INTERVAL,
+        }
+    }
+
+    /// Adds a function.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the resumer already has one of that name.
+    pub fn with<I, T, E>(mut self, function: Arc<Resumable<I, T, E>>) -> Self
+    where
+        I: Serialize + DeserializeOwned + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: From<EffectError> + Into<BoxError> + Send + 'static,
+    {
+        let name = function.name.clone();
+        assert!(
+            !self.functions.contains_key(&name),
+            "the resumer already has a function named {name:?}"
+        );
+        self.interval = self.interval.min(function.delay);
+        let erased = Function {
+            late_writes: function.late_writes.clone(),
+            resume: Box::new(move |pool: P, taken| {
+                let function = function.clone();
+                async move { function.resume_taken(&pool, &taken).await }.boxed()
+            }),
+        };
+        self.functions.insert(name, erased);
+        self
+    }
+
+    /// Sets the most functions that run at once. The default is 8.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `concurrency` is zero.
+    pub fn concurrency(mut self, concurrency: usize) -> Self {
+        assert!(concurrency > 0, "concurrency must be positive");
+        self.concurrency = concurrency;
+        self
+    }
+
+    /// Sets how long [`Self::run_until`] waits for them after `stop`. The default is 20 s.
+    pub fn stop_timeout(mut self, timeout: Duration) -> Self {
+        self.stop_timeout = timeout;
+        self
+    }
+
+    /// Runs each function that is due in a task of its own, until `stop` completes. It then waits for
+    /// those tasks and their late writes, and returns whether they ended in time.
+    ///
+    /// Dropping the future aborts the tasks, which can leave a call pending.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no function was added.
+    pub async fn run_until(self, stop: impl Future<Output = ()>) -> bool {
+        assert!(!self.functions.is_empty(), "a resumer needs a function");
+        let stopping = CancellationToken::new();
+        let deadline = async {
+            stop.await;
+            stopping.cancel();
+            sleep(self.stop_timeout).await;
+        };
+        tokio::select! {
+            biased;
+            () = deadline => {
+                tracing::warn!("the resumer has stopped waiting for its functions, which stay unfinished");
+                false
+            }
+            () = self.dispatch(&stopping) => true,
+        }
+    }
+
+    async fn dispatch(&self, stopping: &CancellationToken) {
+        let mut runs = Runs::default();
+        while !stopping.is_cancelled() {
+            if let Err(error) = self.start_due(&mut runs, stopping).await {
+                tracing::error!(%error, "the resumer cannot start the functions that are due, and will try again");
+            }
+            tokio::select! {
+                true = runs.reap() => {}
+                () = stopping.cancelled() => {}
+                () = sleep(self.interval) => {}
+            }
+            while runs.reap().now_or_never() == Some(true) {}
+        }
+        while runs.reap().await {}
+        for function in self.functions.values() {
+            function.late_writes.finish(self.stop_timeout).await;
+        }
+    }
+
+    async fn start_due(
+        &self,
+        runs: &mut Runs,
+        stopping: &CancellationToken,
+    ) -> Result<(), EffectError> {
+        let names = json!(Vec::from_iter(self.functions.keys())).to_string();
+        while !stopping.is_cancelled() && runs.tasks.len() < self.concurrency {
+            let tickets = json!(runs.tickets).to_string();
+            let taken = self.pool.query_text(TAKE_ANY, &[&names, &tickets]).await;
+            let taken = parse_reply(TAKE_ANY, taken.map_err(classify)?)?;
+            let name = taken["step"]["function"].as_str().unwrap_or_default();
+            let Some(function) = self.functions.get(name) else {
+                break;
+            };
+            let ticket = taken["ticket"].as_str().unwrap_or_default().to_owned();
+            runs.tickets.insert(ticket.clone());
+            let run = (function.resume)(self.pool.clone(), taken);
+            runs.tasks.spawn(report(run, self.pool.clone(), ticket));
+        }
+        Ok(())
+    }
+}
+
+/// Awaits a run, reports its failure, and returns its ticket.
+async fn report(run: BoxFuture<'static, bool>, pool: impl Pool, ticket: String) -> String {
+    let reported = AssertUnwindSafe(async {
+        if !run.await
+            && let Err(error) = pool.query_text(POSTPONE, &[&ticket]).await
+        {
+            tracing::warn!(%error, "the resumer could not report a function's failure");
+        }
+    });
+    // After a pool's panic, the ticket must still be returned, or its function would never run here again.
+    drop(reported.catch_unwind().await);
+    ticket
+}
+
+impl<P> fmt::Debug for Resumer<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self.functions.keys();
+        f.debug_tuple("Resumer").field(&names).finish()
+    }
+}

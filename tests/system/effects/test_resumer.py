@@ -1,0 +1,158 @@
+"""The background resumer of each client. test_schedule.py has the rules that are in the SQL."""
+
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import pytest
+from database import ORDERS, SCHEMA, Connection
+from shop import HTTP, SERVICES
+from support import until
+
+from claimlock._core.handles import step_reference
+
+pytestmark = pytest.mark.parametrize("language", SERVICES)
+
+INPUT = json.dumps({"steps": "once:stock,send:recorded,mail:receipt"})
+SCHEDULE = "SELECT ARRAY[tries, round(extract(epoch FROM due_at - now()) / 60)::int] FROM claimlock_unfinished"
+# Time for several polls, in which the resumer must do nothing.
+POLLS = 0.4
+
+
+@pytest.fixture(scope="module")
+def database_url(postgres):
+    return postgres.create_database(SCHEMA, ORDERS)
+
+
+@pytest.fixture
+def leave_due(shop, step):
+    """Leaves functions that have committed their first step. They are due in the order of the returned keys."""
+
+    def leave_due(count):
+        keys = [uuid4().hex for _ in range(count)]
+        for key in keys:
+            name, stock = (step_reference(bytes.fromhex(key), each) for each in ("resumable:checkout", "stock"))
+            function = step(claim=key, key=key, id=name, function="checkout", delay_ms=60_000, give_up_ms=10**9)
+            db.call("open", function, INPUT)
+            db.once(function | {"id": stock, "name": "stock", "resumable": name, "done": []}, '{"order": 1}')
+        return keys
+
+    with Connection.connect(shop.database_url, autocommit=True) as db:
+        db.execute("TRUNCATE claimlock_resumables")
+        yield leave_due
+
+
+@pytest.fixture
+def start(shop, language):
+    resumers = []
+
+    def start(stop_timeout_ms=60_000):
+        resumers.append(shop.start_resumer(language, RESUME_DELAY_MS="50", STOP_TIMEOUT_MS=str(stop_timeout_ms)))
+        return resumers[-1]
+
+    yield start
+    for resumer in resumers:
+        resumer.kill()
+
+
+def make_due(shop, keys):
+    query = "UPDATE claimlock_resumables SET due_at = to_timestamp(array_position(%(keys)s, step->>'key'))"
+    shop.db.execute(query + " WHERE step->>'key' = ANY (%(keys)s)", {"keys": keys})
+
+
+def hold_all(shop, keys):
+    holds = [shop.provider.hold(key, "recorded") for key in keys]
+    make_due(shop, keys)
+    return holds
+
+
+def reached(holds):
+    return sum(hold.reached.is_set() for hold in holds)
+
+
+def assert_finished(shop, keys):
+    until(lambda: not shop.unfinished(*keys))
+    assert [len(shop.provider.mails[key]) for key in keys] == [1] * len(keys)
+
+
+def test_backlog_with_a_stuck_function(shop, leave_due, start):
+    stuck, *others = keys = leave_due(20)
+    holds = hold_all(shop, keys)
+    start()
+    until(lambda: reached(holds) >= 8)
+    time.sleep(POLLS)
+    assert reached(holds) == 8
+    make_due(shop, [stuck])
+    for hold in holds[1:]:
+        hold.release()
+    assert_finished(shop, others)
+    assert shop.provider.visits[stuck] == ["recorded"], "it is due, but already running in this process"
+    holds[0].release()
+    assert_finished(shop, keys)
+
+
+def test_control_resume_waits_for_a_stuck_function(shop, leave_due, language):
+    [hold] = hold_all(shop, (keys := leave_due(2))[:1])
+    shop.make_due(keys[1])
+    resumer = shop.start_resumer(language)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(resumer.resume)
+        until(hold.reached.is_set)
+        time.sleep(POLLS)
+        resumer.kill()
+    hold.release(500)
+    assert shop.unfinished(*keys) == set(keys)
+
+
+def test_outages_and_stop(shop, leave_due, start):
+    [key] = leave_due(1)
+    resumer = start()
+    # After 18 hours of `resume`, the next wait would be 34 hours.
+    shop.db.execute("UPDATE claimlock_resumables SET tries = 10")
+    shop.provider.fail(key, "recorded", 503)
+    make_due(shop, [key])
+    until(lambda: shop.provider.visits[key] and shop.column(SCHEDULE) == [[10, 10]])
+
+    shop.db.execute("ALTER TABLE claimlock_resumables RENAME TO hidden")
+    others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND query ~ 'take_any'"
+    shop.db.execute(f"SELECT pg_terminate_backend(pid) FROM {others}")
+    time.sleep(POLLS)
+    shop.db.execute("ALTER TABLE hidden RENAME TO claimlock_resumables")
+    [hold] = hold_all(shop, [key])
+    until(hold.reached.is_set)
+
+    with ThreadPoolExecutor() as threads:
+        stopped = threads.submit(HTTP.post, resumer.url + "/stop")
+        time.sleep(POLLS)
+        assert not stopped.done()
+        hold.release()
+        assert (stopped.result().status_code, shop.unfinished(key)) == (200, set())
+    make_due(shop, leave_due(1))
+    time.sleep(POLLS)
+    assert shop.column("SELECT tries FROM claimlock_unfinished") == [0]
+
+
+def test_function_that_kills_its_process(shop, leave_due, start):
+    """The first crash is the control: it takes the other functions down."""
+    poison, *others = keys = leave_due(5)
+    holds = hold_all(shop, keys)
+    resumer = start(stop_timeout_ms=100)
+    until(lambda: reached(holds) == 5)
+    assert HTTP.post(resumer.url + "/stop", timeout=15).is_success, "the stop has a limit"
+    resumer.kill()
+    for hold in holds:
+        hold.release(500)
+
+    hold = shop.provider.hold(poison, "recorded")
+    make_due(shop, keys)
+    resumer = start()
+    until(hold.reached.is_set)
+    time.sleep(POLLS)
+    resumer.kill()
+    hold.release(500)
+    assert [len(shop.provider.visits[key]) for key in keys] == [2, 1, 1, 1, 1]
+
+    start()
+    assert_finished(shop, others)
+    assert shop.column(SCHEDULE) in ([[2, 4]], [[2, 5]])
