@@ -22,6 +22,7 @@ TOOLS = Path(os.environ.get("TOOLS_DIR") or Path.home() / ".local/share/claimloc
 ENGINES = {
     "by-hand": "sql",
     "baseline": "claimlock",
+    "baseline-function": "claimlock",
     "steps": "claimlock",
     "resumable": "claimlock",
     "dbos": "dbos",

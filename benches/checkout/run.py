@@ -17,6 +17,7 @@ from claimlock.testing import find_binary
 
 CALLERS = 16
 KILLS = 5
+BASELINES = {"baseline", "baseline-function"}
 # Longer than the default lease of 30 s, and than each rival's timeout.
 RECOVERY_SECONDS = 40
 FAULTS = {
@@ -83,7 +84,7 @@ def damage(deployment: Deployment, fault: Fault) -> str:
 
 
 def row(label: str, cells: list[str]) -> None:
-    print(f"{label:33}", *(f"{cell:>14}" for cell in cells), flush=True)
+    print(f"{label:33}", *(f"{cell:>17}" for cell in cells), flush=True)
 
 
 def report_costs(deployments: list[Deployment], rounds: int, seconds: float) -> None:
@@ -144,13 +145,13 @@ def install_and_isolate(variants: list[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="benches/run.sh checkout", description=__doc__)
     parser.add_argument("--only", metavar="LIST", help=f"comma-separated variants: {', '.join(ENGINES)}")
-    parser.add_argument("--baseline", metavar="COMMIT", help="adds bare steps on this commit; 0.4.0 is 01565665")
+    parser.add_argument("--baseline", metavar="COMMIT", help="adds its bare steps; --only can name baseline-function")
     parser.add_argument("--rounds", type=int, default=7, help="default: %(default)s")
     parser.add_argument("--seconds", type=float, default=3, help="of load per variant and round; default: %(default)s")
     parser.add_argument("--no-kills", action="store_true", help="measures only the costs, which saves a minute")
     parser.add_argument("--installed", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    selected = set(args.only.split(",") if args.only else ENGINES.keys() - {"baseline"})
+    selected = set(args.only.split(",") if args.only else ENGINES.keys() - BASELINES)
     if unknown := selected - ENGINES.keys():
         parser.error(f"no such variant: {', '.join(unknown)}; expected: {', '.join(ENGINES)}")
     if args.rounds < 1 or args.seconds <= 0:
@@ -161,8 +162,8 @@ def main() -> None:
         source, binary = release / "source", os.environ.get("BASELINE_BIN") or release / "claimlock"
         if not all((ROOT / path).exists() or succeeds("make", path) for path in (source, binary)):
             parser.error(f"cannot build the baseline {args.baseline}")
-        builds["baseline"] = str(ROOT / binary), ROOT / source
-    elif "baseline" in selected or os.environ.get("BASELINE_BIN"):
+        builds |= dict.fromkeys(selected & BASELINES or ["baseline"], (str(ROOT / binary), ROOT / source))
+    elif selected & BASELINES or os.environ.get("BASELINE_BIN"):
         parser.error("a baseline needs --baseline, with the commit of its client and schema")
     variants = [variant for variant in ENGINES if variant in builds]
     if not args.installed:

@@ -24,7 +24,12 @@ def place_order(steps: claimlock.Claim | claimlock.Steps, _cart: object = None) 
         return steps.once(db, "order", lambda tx: shop.insert_order(tx, steps.key, charge))
 
 
-function = claimlock.Resumable("checkout", place_order, delay=10) if shop.VARIANT == "resumable" else None
+function = None
+if shop.VARIANT == "resumable":
+    function = claimlock.Resumable("checkout", place_order, delay=10, strict=True)
+    claimlock.Resumer(calls, [function]).start()
+elif shop.VARIANT == "baseline-function":
+    function = claimlock.Resumable("checkout", place_order, delay=10)
 
 
 def checkout(key: str) -> int:
@@ -36,7 +41,8 @@ def checkout(key: str) -> int:
 
 
 def resume() -> None:
-    while function:
+    """0.5.0 has no Resumer."""
+    while function and shop.VARIANT == "baseline-function":
         function.resume(calls)
         time.sleep(5)
 

@@ -20,7 +20,7 @@ from claimlock.testing import find_binary, start_claimlock
 
 EFFECTS = Path(__file__).parents[2] / "tests/system/effects"
 SUPPORT = runpy.run_path(str(EFFECTS / "database.py"))
-SCHEMAS = {1: SUPPORT["SCHEMA_1"], 2: SUPPORT["SCHEMA"]}
+SCHEMAS = {1: SUPPORT["SCHEMA_1"], 3: SUPPORT["SCHEMA"]}
 QUERIES = {
     "pending": "SELECT * FROM claimlock_pending WHERE age > interval '15 minutes'",
     "sweep": "SELECT claimlock_sweep(batch => 1000)",

@@ -54,7 +54,7 @@ def without_steps(claim: Claim) -> str:
 
 
 # The delay is short so that the demo is too.
-checkout: Resumable[None, str] = Resumable("checkout", lambda steps, _input: with_steps(steps), delay=0.5)
+checkout: Resumable[None, str] = Resumable("checkout", lambda steps, _input: with_steps(steps), delay=0.5, strict=True)
 
 
 def resumable(claim: Claim) -> str:
@@ -67,7 +67,8 @@ url, mode, retry = sys.argv[1:]
 handler = {"plain": without_steps, "steps": with_steps, "resumable": resumable}[mode]
 bank = Bank(url)
 # call_once gets a small pool of its own. The client closes first, because it may still have writes to finish.
-with ConnectionPool(url, min_size=1) as calls, Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
+calls = ConnectionPool(url, min_size=1, kwargs={"autocommit": True}, open=False)
+with calls, Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
     print("ready", flush=True)
     checkout.resume(calls)
     while row := db.execute("SELECT key FROM queue ORDER BY random() LIMIT 1").fetchone():

@@ -38,10 +38,12 @@ def test_checkout(shop, key, monkeypatch):
         # The bank's response is lost, and its search does not show the charge at first.
         with pytest.raises(InFlight):
             exec(request, names)
-        for _ in range(2):
+        for lookups in (1, 2):
             assert "1 unfinished" in shop.cli("steps", "ls", "--steps-database-url", shop.database_url).stderr
             shop.make_due("order-1001")
             exec(resume, names)
+            until(lambda: bank.find.call_count, lookups.__eq__)
+            assert module.resumer.stop()
         [order] = shop.orders(key)
         exec(request, names)
         assert (shop.orders(key), module.done.value) == ([order], order["order"])
