@@ -91,7 +91,7 @@ func decodeStored[T any](s *step, subject, text string) (value T, err error) {
 	if path := jsonvalue.Changed([]byte(text), value); path != "" {
 		message := fmt.Sprintf("the stored %s has the member %s, which decoding as %T loses or changes", subject, path, value)
 		if s.strict {
-			return value, fmt.Errorf("%w: %s; keep reading it until the functions that stored it have finished", ErrUsage, message)
+			return value, fmt.Errorf("%w: %s; the code must read every member that it or an older version stores", ErrUsage, message)
 		}
 		slog.Warn("claimlock: "+message+"; a Resumable with Strict refuses this", "reference", s.arguments["id"])
 	}

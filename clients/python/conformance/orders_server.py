@@ -16,7 +16,7 @@ def timed_asgi(app: Any) -> Any:
 
     async def serve(scope: Any, receive: Any, send: Any) -> None:
         try:
-            await asyncio.wait_for(app(scope, receive, send), TIMEOUT if scope["path"] == TIMED else None)
+            await asyncio.wait_for(app(scope, receive, send), TIMEOUT if scope.get("path") == TIMED else None)
         except asyncio.TimeoutError:
             await Response(status_code=503)(scope, receive, send)
 

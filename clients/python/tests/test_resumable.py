@@ -10,13 +10,15 @@ import threading
 import time
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import make_dataclass
-from unittest.mock import MagicMock, Mock
+from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock, call
 
 import pytest
 
 pytest.importorskip("psycopg")
 
 import django.db
+import gunicorn.config
 import psycopg
 import pydantic
 from celery import Celery
@@ -178,6 +180,16 @@ both.wait()
     assert db.execute("SELECT key FROM claimlock_unfinished WHERE name = %s", [name]).fetchall() == [(name + "b",)]
 
 
+def test_gunicorn_hooks(monkeypatch):
+    monkeypatch.setitem(sys.modules, "shop.checkout", shop := Mock())
+    monkeypatch.setattr("claimlock.Resumer", resumer := Mock())
+    exec(*BLOCKS["Django on Gunicorn"], hooks := {})
+    gunicorn.config.validate_callable(1)(hooks["post_worker_init"])(worker := SimpleNamespace())
+    for each in (worker, SimpleNamespace()):
+        gunicorn.config.validate_callable(2)(hooks["worker_exit"])(None, each)
+    assert resumer.mock_calls == call(django.db.connection, [shop.checkout]).start().stop().call_list()
+
+
 def test_refused_resumer(db):
     executor = type("Executor", (), {"query_text": print})
     checkout, pool = Resumable("checkout", charge), type("Pool", (executor,), {"is_pool": True})()
@@ -232,7 +244,11 @@ def test_changed_result_class(claimlock_client, db, name, base, fields, strict, 
     def define(fields):
         if base == "pydantic":
             return pydantic.create_model("Charge", **dict.fromkeys(fields.split(), (int, 0)))
-        return make_dataclass("Charge", [(field, int, 0) for field in fields.split()])
+        members = [(field, int, 0) for field in fields.split()]
+        return make_dataclass("Charge", members, namespace={"__post_init__": set_label})
+
+    def set_label(self):
+        self.label = "not a field"
 
     def function(steps, _):
         charged = steps.call_once(db, "charge", run=lambda _: charge_class(cents=4200), recover=pytest.fail)

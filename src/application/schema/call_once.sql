@@ -3,7 +3,7 @@
 
 -- call_once, first statement. not_found is '0', or the try that the provider did not know.
 CREATE OR REPLACE FUNCTION claimlock_intend(step text, not_found text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   rerun_after_ms float8 := (s->>'rerun_after_ms')::float8;
@@ -54,7 +54,7 @@ END $$;
 
 -- call_once, before the call: checks that the intent is committed, and that no other try or result has replaced it.
 -- Here and in claimlock_unsent, the attempt also matches, because version 1 may have written the intent.
-CREATE OR REPLACE FUNCTION claimlock_confirm(step text, try text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off AS $$
+CREATE OR REPLACE FUNCTION claimlock_confirm(step text, try text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   e record;
@@ -71,7 +71,7 @@ BEGIN
 END $$;
 
 -- call_once, if the try had no effect. After an error, every client treats the call as pending.
-CREATE OR REPLACE FUNCTION claimlock_unsent(step text, try text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off AS $$
+CREATE OR REPLACE FUNCTION claimlock_unsent(step text, try text) RETURNS text LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   is_unsent boolean;
@@ -91,7 +91,7 @@ END $$;
 
 -- call_once, at any time after an invocation has ended without an effect. It changes no other invocation's try.
 CREATE OR REPLACE FUNCTION claimlock_withdraw(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   invocation text := s->>'invocation';
@@ -110,7 +110,7 @@ END $$;
 
 -- call_once, after the call or its recovery (try '0'). Returns the first result that was recorded.
 CREATE OR REPLACE FUNCTION claimlock_record(step text, try text, value text, value_types text) RETURNS text LANGUAGE plpgsql
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   e record;

@@ -1,4 +1,7 @@
 -- What all other functions share.
+--
+-- A function that turns off enable_seqscan also turns off jit. Otherwise an unavoidable scan, as in a row security policy,
+-- would seem so expensive that every statement was compiled.
 
 CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 3';
 

@@ -3,7 +3,7 @@
 -- once, before the callback.
 -- Its functions avoid sequential scans of a small table, which under SERIALIZABLE conflict with every other step.
 CREATE OR REPLACE FUNCTION claimlock_begin(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   e record;
@@ -26,14 +26,14 @@ END $$;
 
 -- once, during the callback: whether the connection is still in the transaction in which the step began.
 -- It raises no error, because the connection may now be in another request's transaction.
-CREATE OR REPLACE FUNCTION claimlock_is_open(step text) RETURNS text LANGUAGE sql SET enable_seqscan = off AS $$
+CREATE OR REPLACE FUNCTION claimlock_is_open(step text) RETURNS text LANGUAGE sql SET enable_seqscan = off SET jit = off AS $$
   SELECT json_build_object('is_open', count(*) > 0)::text FROM claimlock_effects
   WHERE claim = step::json->>'claim' AND id = step::json->>'id' AND started_by = step::json->>'attempt' AND result IS NULL
 $$;
 
 -- once, after the callback.
 CREATE OR REPLACE FUNCTION claimlock_finish(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := step::jsonb;
 BEGIN

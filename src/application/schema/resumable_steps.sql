@@ -59,13 +59,13 @@ BEGIN
   WHERE id = s->>'resumable' AND to_jsonb(steps) = s->'done' AND s->>'name' <> ALL (steps) AND s->'is_resumed' IS NULL
   RETURNING steps[1:cardinality(steps) - 1] INTO done;
   IF FOUND THEN
-    -- A separate statement, so that it sees what the lock's previous holder committed.
+    -- A separate statement, so that it sees what the lock's previous holder committed. Unlike ANY, IN builds a hash table.
     INSERT INTO claimlock_effects (claim, id, scope, key, name, request, issuer, tries, started_by, used_by, resumable, index_as)
     SELECT s->>'claim', s->>'id', s->>'scope', s->>'key', s->>'name', s->>'request', s->>'issuer', first_try,
       coalesce(s->>'invocation', s->>'attempt'), s->>'attempt', s->>'resumable', CASE WHEN first_try > 0 THEN 'pending' END
     WHERE array_fill(true, ARRAY[cardinality(done)]) = array(
-      SELECT result IS NOT NULL AND used_by = s->>'attempt' AND resumable = s->>'resumable' AND name = ANY (done)
-        AND claimlock_differs(request, issuer, s) IS NOT TRUE
+      SELECT result IS NOT NULL AND used_by = s->>'attempt' AND resumable = s->>'resumable'
+        AND name IN (SELECT unnest(done)) AND claimlock_differs(request, issuer, s) IS NOT TRUE
       FROM claimlock_effects WHERE claim = s->>'claim'
     )
     ON CONFLICT DO NOTHING;
@@ -74,7 +74,7 @@ BEGIN
 END $$;
 
 -- Before any other step of a function. The row's lock orders the step with other runs and with operators.
-CREATE OR REPLACE FUNCTION claimlock_reach(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+CREATE OR REPLACE FUNCTION claimlock_reach(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 BEGIN
   PERFORM claimlock_require_committed(s);
   UPDATE claimlock_resumables SET steps = array_remove(steps, s->>'name') || (s->>'name'),
@@ -83,7 +83,7 @@ BEGIN
 END $$;
 
 -- Before a step of a function starts. An error undoes the statement that would have started it.
-CREATE OR REPLACE FUNCTION claimlock_admit(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+CREATE OR REPLACE FUNCTION claimlock_admit(s jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   f claimlock_resumables;
 BEGIN

@@ -35,7 +35,7 @@ END $$;
 
 -- run, before the function. Returns its result, or the first input that was stored.
 CREATE OR REPLACE FUNCTION claimlock_open(step text, value text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := claimlock_enter(step);
   f claimlock_resumables;
@@ -72,7 +72,7 @@ END $$;
 
 -- run and resume, after the function has returned. Returns the first result that was stored.
 CREATE OR REPLACE FUNCTION claimlock_close(step text, value text, value_types text) RETURNS text LANGUAGE plpgsql
-SET lock_timeout = '1s' SET enable_seqscan = off AS $$
+SET lock_timeout = '1s' SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   f claimlock_resumables;
@@ -113,7 +113,7 @@ END $$;
 
 -- run, after the function has failed. Returns a result that another run or an operator has stored, or whether it has begun.
 CREATE OR REPLACE FUNCTION claimlock_fail(step text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   s jsonb := step::jsonb;
   f claimlock_resumables;

@@ -71,7 +71,7 @@ END $$;
 -- A background resumer, after a run has failed. The process has survived it, so the wait can be capped.
 -- A capped try is not counted, or resume would double its own wait for each. It changes nothing once a later try has started.
 CREATE OR REPLACE FUNCTION claimlock_postpone(ticket text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '1s'
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET jit = off AS $$
 DECLARE
   t jsonb := ticket::jsonb;
   latest timestamptz := clock_timestamp() + interval '10 minutes';

@@ -1,7 +1,7 @@
 -- The trigger functions of claimlock_effects.
 
 -- Runs at commit, so that a step's writes cannot commit without its result.
-CREATE OR REPLACE FUNCTION claimlock_require_result() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off AS $$
+CREATE OR REPLACE FUNCTION claimlock_require_result() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 BEGIN
   PERFORM FROM claimlock_effects WHERE claim = new.claim AND id = new.id AND result IS NOT NULL;
   IF NOT FOUND THEN

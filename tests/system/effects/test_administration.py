@@ -84,6 +84,12 @@ def test_working_policy_discards_as_before(db, start, end, is_reached):
     assert (list(reply), rows(db)) == (["action"], (0, 0))
 
 
+def test_scan_in_a_policy_is_never_compiled(db):
+    """With JIT, it takes about a second for each call. claimlock_take only calls another function."""
+    query = "SELECT proname FROM pg_proc WHERE 'enable_seqscan=off' = ANY (proconfig) AND 'jit=off' <> ALL (proconfig)"
+    assert db.execute(query).fetchall() == [("claimlock_take",)]
+
+
 @pytest.mark.parametrize("old", [SCHEMA_1, SCHEMA_2, SCHEMA], ids=["1", "2", "3"])
 def test_upgrade_keeps_settings(create, step, old):
     db = create(old, POLICY, SETTINGS)

@@ -87,7 +87,7 @@ def test_backlog_with_a_stuck_function(shop, leave_due, start):
     for hold in holds[1:]:
         hold.release()
     assert_finished(shop, others)
-    assert shop.provider.visits[stuck] == ["recorded"], "it is due, but already running in this process"
+    assert shop.provider.visits[stuck].count("recorded") == 1, "it is due, but already running in this process"
     holds[0].release()
     assert_finished(shop, keys)
 
@@ -112,7 +112,7 @@ def test_outages_and_stop(shop, leave_due, start):
     shop.db.execute("UPDATE claimlock_resumables SET tries = 10")
     shop.provider.fail(key, "recorded", 503)
     make_due(shop, [key])
-    until(lambda: shop.provider.visits[key] and shop.column(SCHEDULE) == [[10, 10]])
+    until(lambda: "recorded" in shop.provider.visits[key] and shop.column(SCHEDULE) == [[10, 10]])
 
     shop.db.execute("ALTER TABLE claimlock_resumables RENAME TO hidden")
     others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND query ~ 'take_any'"
@@ -151,7 +151,7 @@ def test_function_that_kills_its_process(shop, leave_due, start):
     time.sleep(POLLS)
     resumer.kill()
     hold.release(500)
-    assert [len(shop.provider.visits[key]) for key in keys] == [2, 1, 1, 1, 1]
+    assert [shop.provider.visits[key].count("recorded") for key in keys] == [2, 1, 1, 1, 1]
 
     start()
     assert_finished(shop, others)

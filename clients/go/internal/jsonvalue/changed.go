@@ -19,15 +19,43 @@ func Changed[T any](text []byte, decoded T) (path string) {
 	if err != nil || bytes.Equal(again, text) {
 		return ""
 	}
-	stored := tree(text)
+	stored, kept := tree(text), tree(again)
 	c := comparison{isRead: func(owner map[string]any, name string) bool {
 		member := owner[name]
 		delete(owner, name)
 		defer func() { owner[name] = member }()
-		var other T
-		return Unmarshal(marshal(stored), &other) != nil || !bytes.Equal(marshal(other), again)
+		var other, repeated T
+		if Unmarshal(marshal(stored), &other) != nil || Unmarshal(text, &repeated) != nil {
+			return true
+		}
+		return differs(kept, tree(marshal(other)), tree(marshal(repeated)))
 	}}
-	return c.changed(stored, tree(again), "$")
+	return c.changed(stored, kept, "$")
+}
+
+// differs ignores the parts that also differ in repeated, a second decoding of the same JSON, such as a random default.
+func differs(value, other, repeated any) bool {
+	if reflect.DeepEqual(value, repeated) {
+		return !reflect.DeepEqual(value, other)
+	}
+	others, repeats := children(other), children(repeated)
+	for key, child := range children(value) {
+		if differs(child, others[key], repeats[key]) {
+			return true
+		}
+	}
+	return false
+}
+
+func children(value any) map[string]any {
+	members, _ := value.(map[string]any)
+	if elements, ok := value.([]any); ok {
+		members = map[string]any{}
+		for i, element := range elements {
+			members[strconv.Itoa(i)] = element
+		}
+	}
+	return members
 }
 
 type comparison struct {
@@ -71,11 +99,10 @@ func (c comparison) changedMember(stored, kept map[string]any, parent string) st
 }
 
 func (c comparison) changedElement(stored, kept []any, parent string) string {
-	for i := range stored {
-		if found := c.changed(stored[i], kept[i], parent+"["+strconv.Itoa(i)+"]"); found != "" {
-			if slices.Equal(sorted(stored), sorted(kept)) { // A set has no order.
-				return ""
-			}
+	for i, element := range stored {
+		found := c.changed(element, kept[i], parent+"["+strconv.Itoa(i)+"]")
+		// A set has no order.
+		if found != "" && !slices.ContainsFunc(kept, func(other any) bool { return c.changed(element, other, parent) == "" }) {
 			return found
 		}
 	}
@@ -95,15 +122,6 @@ func isEmptyCollection(value any) bool {
 func number(text json.Number) *big.Float {
 	value, _ := new(big.Float).SetPrec(256).SetString(text.String())
 	return value
-}
-
-func sorted(elements []any) []string {
-	texts := make([]string, len(elements))
-	for i, element := range elements {
-		texts[i] = string(marshal(element))
-	}
-	slices.Sort(texts)
-	return texts
 }
 
 func tree(text []byte) (value any) {

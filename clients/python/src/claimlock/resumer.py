@@ -10,7 +10,7 @@ import json
 import logging
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ._core.effects import drivers
@@ -82,13 +82,24 @@ class _BaseResumer:
 
     async def _run(self, reply: dict[str, Any]) -> None:
         try:
-            if not await resume_taken(self._db, self._definitions[reply["step"]["function"]], reply):
+            if not await self._resume(reply):
                 await self._db.commit("SELECT claimlock_postpone($1)", reply["ticket"])
         except Exception as error:
             _log.warning("the resumer could not report the failure of function %s: %r", reply["step"]["id"], error)
         finally:
             del self._running[reply["ticket"]]
             self._wake.set()
+
+    async def _resume(self, reply: dict[str, Any]) -> bool:
+        interruption = asyncio.CancelledError if self._is_async else SystemExit
+        try:
+            return await resume_taken(self._db, self._definitions[reply["step"]["function"]], reply)
+        except interruption as error:
+            if self._is_stopping:
+                raise
+            # It has ended only this task or thread, so it is a failure like any other.
+            _log.warning("resuming function %s was interrupted: %r", reply["step"]["id"], error)
+            return False
 
     def _has_stopped(self) -> bool:
         if self._running:
@@ -136,10 +147,10 @@ class Resumer(_BaseResumer):
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _thread(self, work: Any, *arguments: object) -> threading.Thread:
-        # A pool's hook may read a context variable.
-        context = contextvars.copy_context()
-        return threading.Thread(target=context.run, args=[work, *arguments], name="claimlock-resumer", daemon=True)
+    def _thread(self, work: Callable[[], None]) -> threading.Thread:
+        # Each has an empty context. In a copy of the starter's, all runs could share one Flask-SQLAlchemy session.
+        run = contextvars.Context().run
+        return threading.Thread(target=run, args=[work], name="claimlock-resumer", daemon=True)
 
     def _dispatch(self) -> None:
         while not self._is_stopping:

@@ -142,7 +142,9 @@ impl<P: Pool> Resumer<P> {
     async fn dispatch(&self, stopping: &CancellationToken) {
         let mut runs = Runs::default();
         while !stopping.is_cancelled() {
-            if let Err(error) = self.start_due(&mut runs, stopping).await {
+            let started = AssertUnwindSafe(self.start_due(&mut runs, stopping));
+            let panicked = |_| Err(EffectError::Usage("the pool panicked".to_owned()));
+            if let Err(error) = started.catch_unwind().await.unwrap_or_else(panicked) {
                 tracing::error!(%error, "the resumer cannot start the functions that are due, and will try again");
             }
             tokio::select! {

@@ -19,7 +19,7 @@ pub(super) fn restore<T: Serialize + DeserializeOwned>(
             format!("{what} has the member {member:?}, which {type_name} loses or changes");
         if is_strict {
             return Err(EffectError::Usage(format!(
-                "{message}: keep reading it until the functions that stored it have finished"
+                "{message}: the code must read every member that it or an older version stores"
             )));
         }
         tracing::warn!("{message}; a strict Resumable refuses this");
@@ -36,12 +36,31 @@ fn changed_member<T: Serialize + DeserializeOwned>(text: &str, value: &T) -> Opt
     let is_read = |parent: &str, name: &str| {
         let mut without = stored.clone();
         (without.pointer_mut(parent).and_then(Value::as_object_mut)).map(|it| it.remove(name));
-        let other = serde_json::from_str::<T>(&without.to_string()).ok();
-        let other = other.and_then(|it| serde_json::to_string(&it).ok());
-        let other = other.and_then(|it| serde_json::from_str(&it).ok());
-        other.is_none_or(|other| changed(&kept, &other, "", &|_, _| false).is_some())
+        let other = round_trip::<T>(&without.to_string());
+        other.is_none_or(|other| differs(&kept, &other, &round_trip::<T>(text).unwrap_or_default()))
     };
     changed(&stored, &kept, "", &is_read)
+}
+
+fn round_trip<T: Serialize + DeserializeOwned>(text: &str) -> Option<Value> {
+    let value: T = serde_json::from_str(text).ok()?;
+    serde_json::from_str(&serde_json::to_string(&value).ok()?).ok()
+}
+
+/// Ignores the parts that also differ in `repeated`, a second decoding of the same JSON, such as a
+/// random default.
+fn differs(value: &Value, other: &Value, repeated: &Value) -> bool {
+    let is_kept_in = |copy| changed(value, copy, "", &|_, _| false).is_none();
+    match value {
+        _ if is_kept_in(repeated) => !is_kept_in(other),
+        Value::Object(members) => {
+            (members.iter()).any(|(name, it)| differs(it, &other[name], &repeated[name]))
+        }
+        Value::Array(items) => {
+            (items.iter().enumerate()).any(|(at, it)| differs(it, &other[at], &repeated[at]))
+        }
+        _ => false,
+    }
 }
 
 fn changed(
@@ -59,12 +78,13 @@ fn changed(
             }
         }),
         (Value::Array(stored), Value::Array(kept)) if stored.len() == kept.len() => {
-            let mut pairs = stored.iter().zip(kept).enumerate();
-            let found = pairs.find_map(|(index, (stored, kept))| {
-                changed(stored, kept, &format!("{path}/{index}"), is_read)
-            });
-            // A set has no order.
-            found.filter(|_| sorted(stored) != sorted(kept))
+            stored.iter().enumerate().find_map(|(index, item)| {
+                let found = changed(item, &kept[index], &format!("{path}/{index}"), is_read)?;
+                // A set has no order.
+                let is_lost =
+                    |other| changed(item, other, &format!("{path}/{index}"), is_read).is_some();
+                kept.iter().all(is_lost).then_some(found)
+            })
         }
         _ if stored == kept || (is_empty(stored) && is_empty(kept)) => None,
         (Value::Number(stored), Value::Number(kept))
@@ -88,10 +108,4 @@ fn is_empty(value: &Value) -> bool {
         Value::Object(members) => members.is_empty(),
         _ => value.is_null(),
     }
-}
-
-fn sorted(items: &[Value]) -> Vec<String> {
-    let mut texts = Vec::from_iter(items.iter().map(Value::to_string));
-    texts.sort();
-    texts
 }

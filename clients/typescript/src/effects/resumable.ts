@@ -14,11 +14,11 @@ import { type StepContext, StepRunner } from "./steps.js";
 import { restore } from "./stored-value.js";
 import type { Database, Parsing, ResumableWork, Steps } from "./types.js";
 
-/** Options for a {@link Resumable}. Durations are in milliseconds, and `parse` is for the input. */
+/** Options for a {@link Resumable}. Durations are in milliseconds, and `parseStored` is for the input. */
 export interface ResumableOptions<Input = never> extends Parsing<Input> {
   /**
-   * Fails the run before its next step if decoding the input or a result would lose a stored member. It needs `parse`.
-   * Default: false, which only warns.
+   * Fails the run before its next step if decoding the input or a result would lose a stored member. It needs
+   * `parseStored`. Default: false, which only warns.
    */
   strict?: boolean | undefined;
   /** How long after its latest step an unfinished function is due. Each try doubles the wait. Default: 1 minute. */
@@ -77,10 +77,13 @@ export class Resumable<Input, Result> {
       throw invalid("name", "expected a string that is not empty");
     }
     checkWork(work);
-    warnOfUnknown("Resumable", options, ["delay", "giveUpAfter", "strict", "parse"]);
+    warnOfUnknown("Resumable", options, ["delay", "giveUpAfter", "strict", "parseStored"]);
     const { delay = 60_000, giveUpAfter = 72 * 3_600_000, strict = false } = options;
-    if (strict && typeof options.parse !== "function") {
-      throw invalid("parse", "strict needs a function that returns the input's members, such as a Zod schema's parse");
+    if (strict && typeof options.parseStored !== "function") {
+      throw invalid(
+        "parseStored",
+        "strict needs a function that returns the input's members, such as a Zod schema's parse",
+      );
     }
     this.name = name;
     this.work = work;

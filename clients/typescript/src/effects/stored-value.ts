@@ -1,6 +1,7 @@
 /** Detects stored JSON that decodes to another value than was stored. */
 import { isDeepStrictEqual } from "node:util";
 import { ClaimlockError } from "../errors.js";
+import { invalid } from "../util/invalid-argument.js";
 import { decode, type StoredResult } from "./result.js";
 import { warn } from "./sql.js";
 import type { Parsing } from "./types.js";
@@ -9,23 +10,28 @@ type Path = readonly string[];
 
 /** Decodes a stored value. If that loses a member, it throws in strict mode, and otherwise warns. */
 export function restore<T>(stored: StoredResult, subject: string, parsing: Parsing<T>, isStrict = false): T {
-  const parse = (value: unknown) => (parsing.parse ? parsing.parse(value) : (value as T));
+  const parse = (value: unknown) => (parsing.parseStored ? parsing.parseStored(value) : (value as T));
   const value = parse(decode(stored));
+  if (value instanceof Promise) {
+    value.catch(() => {});
+    throw invalid("parseStored", "it returned a promise: pass a synchronous function");
+  }
   // A member that changes the outcome has been read, for example under its former name.
   const isIgnored = (path: Path) => {
     try {
-      return isDeepStrictEqual(parse(without(decode(stored), path)), value);
+      return !differs(value, parse(without(decode(stored), path)), parse(decode(stored)));
     } catch {
       return false;
     }
   };
-  const lost = rounded(stored.result) ?? (parsing.parse && missing(decode(stored), value).find(isIgnored)?.join("."));
+  const lost =
+    rounded(stored.result) ?? (parsing.parseStored && missing(decode(stored), value).find(isIgnored)?.join("."));
   if (lost !== undefined) {
     const message = `the stored ${subject} has the member ${JSON.stringify(lost)}, which decoding loses or changes`;
     if (isStrict) {
       throw new ClaimlockError(
         "INVALID",
-        `${message}: keep reading it until the functions that stored it have finished`,
+        `${message}: the code must read every member that it or an older version stores`,
       );
     }
     warn(`${message}; a resumable function with strict: true refuses this`);
@@ -54,6 +60,15 @@ function missing(stored: unknown, parsed: unknown, parent: Path = []): Path[] {
     const [kept, path] = [Object(parsed)[name], [...parent, name]];
     return kept === undefined && member !== null ? [path] : missing(member, kept, path);
   });
+}
+
+/** Ignores the parts that also differ in `repeated`, a second decoding of the same JSON, such as a random default. */
+function differs(value: unknown, other: unknown, repeated: unknown): boolean {
+  if (isDeepStrictEqual(value, repeated)) {
+    return !isDeepStrictEqual(value, other);
+  }
+  const members = typeof value === "object" ? Object.entries(value ?? {}) : [];
+  return members.some(([name, member]) => differs(member, Object(other)[name], Object(repeated)[name]));
 }
 
 function without(value: unknown, path: Path): unknown {

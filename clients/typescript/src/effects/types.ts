@@ -56,9 +56,10 @@ export interface TransactionOptions {
 export interface Parsing<T> {
   /**
    * Validates the stored value and returns a copy with the members that your code knows, as Zod's `parse` does. If it
-   * drops a member, a strict function fails, and any other logs a warning.
+   * drops a member, a strict function fails, and any other logs a warning. It must be synchronous and free of effects,
+   * because it may be called again with a member removed.
    */
-  parse?(stored: unknown): T;
+  parseStored?(stored: unknown): T;
 }
 
 /** The argument of {@link Steps.callOnce}. */

@@ -88,7 +88,7 @@ test("bad arguments are refused", async () => {
     giveUpAfter: () => new Resumable("f", never, { giveUpAfter: Number.NaN }),
     limit: () => define(never).resume(pool, { limit: -1 }),
     claim: () => define(never).run(undefined, pool, null),
-    parse: () => new Resumable("f", never, { strict: true }),
+    parseStored: () => new Resumable("f", never, { strict: true }),
     database: () => new Resumer({ queryText: never }, [define(never)]),
     functions: () => new Resumer(pool, []),
     concurrency: () => new Resumer(pool, [define(never)], { concurrency: 0 }),
@@ -102,6 +102,7 @@ test("bad arguments are refused", async () => {
 type Cart = { cents?: number; amountCents?: number; note?: string };
 const changes: [string, string, (stored: Cart) => unknown, string | undefined][] = [
   ["a renamed member", '{"cents": 4200}', ({ amountCents }) => ({ amountCents }), "cents"],
+  ["one beside a random default", '{"cents": 4200}', () => ({ trace: Math.random() }), "cents"],
   ["a nested one", '{"cart": [{"cents": 4200}]}', () => ({ cart: [{}] }), "cart.0.cents"],
   ["a rounded integer", '{"cents": 9007199254740993}', (stored) => stored, "cents"],
   ["a former name that is read", '{"cents": 4200}', ({ cents }) => ({ amountCents: cents }), undefined],
@@ -120,14 +121,14 @@ for (const [change, stored, parse, lost] of changes) {
       await pool.query(place === "input" ? update.input : update.result, [stored, name]);
       const same = (value: unknown) => value;
       const work = (steps: ResumableSteps) =>
-        steps.callOnce<unknown>(pool, "charge", { ...pays, parse: place === "result" ? parse : same });
+        steps.callOnce<unknown>(pool, "charge", { ...pays, parseStored: place === "result" ? parse : same });
       const { mock } = t.mock.method(process, "emitWarning", () => {});
       for (const strict of lost ? [true, false] : [true]) {
         mock.resetCalls();
         await pool.query("UPDATE claimlock_resumables SET due_at = '-infinity' WHERE name = $1", [name]);
         const checkout = new Resumable<unknown, unknown>(name, work, {
           strict,
-          parse: place === "input" ? parse : same,
+          parseStored: place === "input" ? parse : same,
         });
         const { failed } = await checkout.resume(pool);
         const named = /member \\"(.*?)\\"/.exec(JSON.stringify(mock.calls[0]?.arguments) ?? "")?.[1];
@@ -136,6 +137,16 @@ for (const [change, stored, parse, lost] of changes) {
     });
   }
 }
+
+test("an asynchronous parseStored is refused", async () => {
+  const checkout = new Resumable<unknown, unknown>(unique("f"), never, { parseStored: timesOut.run });
+  await assert.rejects(checkout.run(await claimed(w.client), pool, { cents: 1 }), /parseStored: it returned a promise/);
+});
+
+test("a call's own parse method is not given its result", async () => {
+  const call = { ...pays, parse: never };
+  assert.equal(await (await claimed(w.client)).callOnce(pool, "charge", call), "paid");
+});
 
 test("resume counts failures, and stops at its limit", async () => {
   const checkout = define((steps) => steps.callOnce(pool, "charge", timesOut));

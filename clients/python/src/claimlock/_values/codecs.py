@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Context, Decimal
 from fractions import Fraction
+from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
@@ -97,10 +98,15 @@ def _visible(value: Any, fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _renamed(fields: Collection[str], stored: Collection[str]) -> list[str]:
+def _renamed(cls: Any, fields: Collection[str], stored: Collection[str]) -> list[str]:
     # Without a new field, another member is an ordinary attribute, and is restored as one.
-    has_new_field = any(name not in stored for name in fields)
-    return [name for name in stored if name not in fields and not name.startswith("_")] if has_new_field else []
+    if all(name in stored for name in fields):
+        return []
+    # The dump does not say which members were fields. These are attributes that the class still sets.
+    initializer = getattr(cls, "__post_init__", None) or getattr(cls, "__attrs_post_init__", None)
+    known = {*fields, *getattr(getattr(initializer, "__code__", None), "co_names", ())}
+    others = (name for name in stored if name not in known and not name.startswith("_"))
+    return [name for name in others if not isinstance(getattr(cls, name, None), cached_property)]
 
 
 def _load_record(cls: Any, state: dict[str, Any]) -> Any:
@@ -175,7 +181,7 @@ _RECORD = Codec(
     lambda value: getattr(value, "__dict__", {}) | _fields(value),
     _load_record,
     lambda value: _visible(value, _fields(value)),
-    lambda cls, state: _renamed(_field_names(cls), state),
+    lambda cls, state: _renamed(cls, _field_names(cls), state),
 )
 _SQLALCHEMY_MODEL = Codec(lambda model: _primary_key(model, sys.modules["sqlalchemy"].inspect(model).identity), None)
 MULTI_DICT = Codec(lambda form: dict(form.lists()), None)
@@ -213,7 +219,7 @@ _FAMILIES: dict[str, Codec] = {
         lambda model: model.__getstate__(),
         _load_pydantic,
         _pydantic_fields,
-        lambda cls, state: _renamed(cls.model_fields, state["__dict__"]),
+        lambda cls, state: _renamed(cls, cls.model_fields, state["__dict__"]),
     ),
     "pydantic._BaseUrl": _TEXT,
     "pydantic_core.Url": _TEXT,

@@ -69,9 +69,14 @@ class Pool:
         return await self._wait(seconds, is_inline, is_async)
 
     def _wait_for_progress(self, timeout: float) -> None:
-        deadline = monotonic() + timeout
-        while self.is_full() and not self.has_moved():
-            if monotonic() > deadline:
+        """Polls, because a wait in the pool's queue ends only at its own limit. A busy pool needs a place in it."""
+        started_at = moved_at = monotonic()
+        while self.is_full():
+            if self.has_moved():
+                moved_at = monotonic()
+                if self.limit is not None or moved_at - started_at > timeout:
+                    return
+            elif monotonic() - moved_at > timeout:
                 raise self._starved(timeout)
             time.sleep(_TICK)
 

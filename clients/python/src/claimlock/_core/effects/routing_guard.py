@@ -95,6 +95,7 @@ class DjangoGuard(RollbackGuard):
     def __init__(self, tx: Any) -> None:
         self._tx, self._alias = tx, tx.alias
         self._wrappers = ExitStack()
+        self._is_used = False
         self._written: set[str] = set()
         self._in_transaction: set[str] = set()
 
@@ -115,27 +116,31 @@ class DjangoGuard(RollbackGuard):
     def _observe(self, execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
         alias = context["connection"].alias
         guards = [guard for guard in active_guards.get() if isinstance(guard, DjangoGuard)]
-        if alias == self._alias and str(sql).startswith(_FINISH):
+        if alias != self._alias:
+            if all(guard._alias != alias for guard in guards) and _WRITE.search(str(sql)):
+                self._written.add(alias)
+        elif str(sql).startswith(_FINISH):
             self._check()
-        elif (alias == self._alias or all(guard._alias != alias for guard in guards)) and _WRITE.search(str(sql)):
-            self._written.add(alias)
+        elif not str(sql).startswith(_RECORD):
+            # A read counts, because get_or_create may find its row.
+            self._is_used = True
         return execute(sql, params, many, context)
 
     def _check(self) -> None:
         from django.apps import apps
         from django.db import router
 
-        if not (others := self._written - {self._alias}):
+        if not self._written:
             return
-        alias = min(others)
+        aliases = " and ".join(map(repr, sorted(self._written)))
         message = (
-            f"once's callback writes through the database alias {alias!r}, but the step is recorded through "
+            f"once's callback writes through the database alias {aliases}, but the step is recorded through "
             f"{self._alias!r}, so a retry can repeat that write"
         )
-        if self._alias not in self._written:
-            message += f". It wrote nothing through {self._alias!r}: pass once the connection whose writes it protects"
+        if not self._is_used:
+            message += f". It never used {self._alias!r}: pass once the connection whose writes it protects"
             is_routed = any(router.db_for_write(model) == self._alias for model in apps.get_models())
-            if not is_routed and others <= self._in_transaction:
+            if not is_routed and self._written <= self._in_transaction:
                 raise UsageError(message)
         _warn_once(message)
 

@@ -1,13 +1,14 @@
 package io.claimlock;
 
-import com.google.common.collect.HashMultiset;
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import io.claimlock.StepCodec.Stored;
 import java.lang.System.Logger.Level;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.Set;
 
 /**
@@ -40,7 +41,7 @@ final class StoredValue<T> {
               .formatted(subject, path);
       if (isStrict) {
         throw new IllegalStateException(
-            message + ": keep reading it until the functions that stored it have finished");
+            message + ": the code must read every member that it or an older version stores");
       }
       Session.LOG.log(Level.WARNING, message + "; a strict Resumable refuses this");
     }
@@ -96,10 +97,11 @@ final class StoredValue<T> {
 
   private String changedIn(List<JsonElement> before, List<JsonElement> after, String parent) {
     for (int i = 0; i < before.size(); i++) {
-      String found = changed(before.get(i), after.get(i), parent + "[" + i + "]");
-      if (found != null) {
-        // A set has no order.
-        return HashMultiset.create(before).equals(HashMultiset.create(after)) ? null : found;
+      JsonElement item = before.get(i);
+      String found = changed(item, after.get(i), parent + "[" + i + "]");
+      // A set has no order.
+      if (found != null && after.stream().allMatch(other -> changed(item, other, parent) != null)) {
+        return found;
       }
     }
     return null;
@@ -108,14 +110,41 @@ final class StoredValue<T> {
   /** Whether decoding depends on a member that encoding omits, as it does on an alias. */
   private boolean isRead(JsonObject owner, String name) {
     JsonElement member = owner.remove(name);
+    JsonElement without;
     try {
-      T without = codec.decoder().apply(new Stored(stored.toString(), ""));
-      return !JsonParser.parseString(codec.encoder().apply(without).json()).equals(kept);
+      without = roundTrip();
     } catch (RuntimeException e) {
       return true;
     } finally {
       owner.add(name, member);
     }
+    return differs(kept, without, roundTrip());
+  }
+
+  private JsonElement roundTrip() {
+    T value = codec.decoder().apply(new Stored(stored.toString(), ""));
+    return JsonParser.parseString(codec.encoder().apply(value).json());
+  }
+
+  /** Ignores the parts that also differ in a repeated decoding, such as a random default. */
+  private static boolean differs(JsonElement value, JsonElement other, JsonElement repeated) {
+    if (value.equals(repeated)) {
+      return !value.equals(other);
+    }
+    Map<String, JsonElement> others = children(other);
+    Map<String, JsonElement> repeats = children(repeated);
+    return children(value).entrySet().stream()
+        .anyMatch(it -> differs(it.getValue(), others.get(it.getKey()), repeats.get(it.getKey())));
+  }
+
+  private static Map<String, JsonElement> children(JsonElement value) {
+    var children = new HashMap<String, JsonElement>();
+    if (value instanceof JsonObject members) {
+      children.putAll(members.asMap());
+    } else if (value instanceof JsonArray items) {
+      items.forEach(item -> children.put(String.valueOf(children.size()), item));
+    }
+    return children;
   }
 
   private static boolean isNumber(JsonElement value) {

@@ -99,6 +99,12 @@ class ResumableTest {
 
   record Renamed(long amountCents) {}
 
+  record Traced(long amountCents, UUID trace) {
+    Traced {
+      trace = trace == null ? UUID.randomUUID() : trace;
+    }
+  }
+
   record Aliased(@JsonAlias("cents") long amountCents) {}
 
   record Extended(long cents, String note, Set<Integer> items) {}
@@ -108,6 +114,7 @@ class ResumableTest {
       delimiter = '|',
       value = {
         "Renamed  | {\"cents\": 4200}                        | $.cents",
+        "Traced   | {\"cents\": 4200}                        | $.cents",
         "Extended | {\"cents\": 42.5}                        | $.cents",
         "Extended | {\"cents\": null}                        | $.cents",
         "Extended | {\"cents\": 4200, \"items\": [1, 1]}     | $.items",
