@@ -14,6 +14,7 @@ mkdir -p "$copy"
 # The tests of steps start PostgreSQL with the release's application schema.
 ln -s "$source"/{scripts,src,tests} "$tree"
 cp -R "$root/clients/go/." "$copy"
+[[ ! -d $released/docs ]] || cp -R --no-preserve=mode "$released/docs" "$copy"
 find "$copy" -name '*_test.go' -delete
 (cd "$released" && find . -name '*_test.go' -exec cp --parents --no-preserve=mode --target-directory "$copy" {} +)
 exceptions=$(sed '/^#/d; /^$/d' "$root/tests/compat/clients/go.exceptions" | paste -s -d '|')
