@@ -3,7 +3,8 @@
 use super::late::{LateWrite, WITHDRAW};
 use super::owner::Owner;
 use super::session::Session;
-use super::step::{RESULT, Running, Step, encode};
+use super::step::{RESULT, Running, Step};
+use super::stored::encode;
 use super::{BoxError, DatabaseError, EffectError, Executor};
 use crate::{Claim, Effect, WorkError};
 use serde::Serialize;

@@ -1,7 +1,8 @@
 //! Steps in memory, with the crashes of a rehearsal.
 
 use super::EffectError::Usage;
-use super::step::{RESULT, decode, encode};
+use super::step::RESULT;
+use super::stored::{decode, encode};
 use super::{BoxError, EffectError, RETRY_AFTER, Recovery};
 use crate::internal::ids;
 use crate::{Effect, WorkError};

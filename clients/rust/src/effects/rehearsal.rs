@@ -4,7 +4,7 @@ use super::EffectError::Usage;
 use super::memory::{Memory, SAME_STEPS, check_size};
 use super::resumable::{INPUT, OUTPUT};
 use super::run::Store;
-use super::step::{decode, encode};
+use super::stored::{decode, encode};
 use super::{BoxError, DatabaseError, EffectError, Executor, Resumable, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -3,7 +3,7 @@
 use super::executor::{classify, log_notices, millis};
 use super::owner::Owner;
 use super::progress::Use;
-use super::stored::restore;
+use super::stored::{encode, restore};
 use super::{BoxError, DatabaseError, EffectError, Executor, RETRY_AFTER, Transaction};
 use crate::Claim;
 use crate::internal::ids;
@@ -254,20 +254,4 @@ pub(super) fn parse_reply(statement: &str, text: Option<String>) -> Result<Value
     })?;
     log_notices(&reply);
     Ok(reply)
-}
-
-/// Returns the JSON of `value`, and the copy that it restores.
-pub(super) fn encode<T: Serialize + DeserializeOwned>(
-    what: &str,
-    value: T,
-) -> Result<(String, T), EffectError> {
-    let text = serde_json::to_string(&value)
-        .map_err(|error| EffectError::Usage(format!("{what} cannot be stored as JSON: {error}")))?;
-    decode(what, &text).map(|copy| (text, copy))
-}
-
-pub(super) fn decode<T: DeserializeOwned>(what: &str, text: &str) -> Result<T, EffectError> {
-    serde_json::from_str(text).map_err(|error| {
-        EffectError::Usage(format!("{what} cannot be restored from JSON: {error}"))
-    })
 }

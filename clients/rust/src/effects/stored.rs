@@ -1,10 +1,25 @@
-//! Detects stored JSON that decodes to another value than was stored.
+//! Converts inputs and results to and from JSON, and detects JSON that decodes to another value.
 
 use super::EffectError;
-use super::step::decode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+/// Returns the JSON of `value`, and the copy that it restores.
+pub(super) fn encode<T: Serialize + DeserializeOwned>(
+    what: &str,
+    value: T,
+) -> Result<(String, T), EffectError> {
+    let text = serde_json::to_string(&value)
+        .map_err(|error| EffectError::Usage(format!("{what} cannot be stored as JSON: {error}")))?;
+    decode(what, &text).map(|copy| (text, copy))
+}
+
+pub(super) fn decode<T: DeserializeOwned>(what: &str, text: &str) -> Result<T, EffectError> {
+    serde_json::from_str(text).map_err(|error| {
+        EffectError::Usage(format!("{what} cannot be restored from JSON: {error}"))
+    })
+}
 
 /// Decodes `text`. If that loses or changes a member, it fails in strict mode, and otherwise warns.
 pub(super) fn restore<T: Serialize + DeserializeOwned>(
