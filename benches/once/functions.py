@@ -22,6 +22,10 @@ SUPPORT = runpy.run_path(str(Path(__file__).parents[2] / "tests/system/effects/d
 SCHEMAS = {2: SUPPORT["SCHEMA_2"], 3: SUPPORT["SCHEMA"]}
 FUNCTIONS = int(sys.argv[1]) if sys.argv[1:] else 5000
 CALL_SECONDS = 0.3
+COMMITTED_STEP = """
+INSERT INTO claimlock_effects (claim, id, scope, key, name, request, result, tries, started_by, used_by, resumable)
+VALUES (%(claim)s, %(id)s, '', %(key)s, %(name)s, '', '1', 0, %(attempt)s, %(attempt)s, %(resumable)s)
+"""
 
 
 class Run:
@@ -42,6 +46,12 @@ class Run:
         own = {"id": self._reference(name), "name": name, "resumable": self._function["id"], "done": [*self._done]}
         self._done.append(name)
         return self._function | own
+
+    def skip_to(self, position: int) -> None:
+        """Writes the earlier steps' rows directly, because running 1,000 steps on schema 2 takes minutes."""
+        while len(self._done) < position - 1:
+            self._db.execute(COMMITTED_STEP, self.step(uuid4().hex[:8]))
+        self._db.execute("UPDATE claimlock_resumables SET steps = %s WHERE id = %s", [self._done, self._function["id"]])
 
     def checkout(self) -> None:
         charge = self.step("charge")
@@ -65,12 +75,16 @@ def step_costs(db: Any) -> str:
     """Each figure is the median of the nine steps around that position."""
     for _ in range(20):
         Run(db).checkout()
-    run, costs = Run(db), []
-    for number in range(1, 1005):
-        step, before = run.step(f"step-{number}"), cpu_ms(db)
-        db.once(step)
-        costs.append(cpu_ms(db) - before)
-    tenth, *later = (statistics.median(costs[position - 5 : position + 4]) for position in (10, 100, 1000))
+    run, medians = Run(db), []
+    for position in (10, 100, 1000):
+        run.skip_to(position - 4)
+        costs = []
+        for _ in range(9):
+            step, before = run.step(uuid4().hex[:8]), cpu_ms(db)
+            db.once(step)
+            costs.append(cpu_ms(db) - before)
+        medians.append(statistics.median(costs))
+    tenth, *later = medians
     ratios = " and ".join(f"{cost / tenth:.1f}" for cost in later)
     return f"the 10th step takes {tenth:.2f} ms, and the 100th and the 1,000th take {ratios} times that"
 
