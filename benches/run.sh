@@ -24,7 +24,7 @@ quorum          | lab quorum                            | build go etcd   | quor
 quotas          | quotas/run.sh                         |                 | latency while another tenant exceeds its rate limit
 record-layout   | record-layout/run.sh                  |                 | layouts of a claim in Redis
 replication     | lab replication                       | go              | the cost of replica acknowledgements and of Cluster
-functions       | python once/functions.py              | postgresql      | the cost of long resumable functions, and a resumer's backlog
+functions       | python once/functions.py              | postgresql      | the cost of long resumable functions, and the speed of a resumer
 tables          | python once/tables.py                 | postgresql      | queries on large tables of steps
 uncertain       | uncertain/run.sh BIN BASE             |                 | listing and resolving uncertain claims, against BASELINE_BIN'
 

@@ -129,6 +129,10 @@ class LateWriteTest {
     }
   }
 
+  private static SqlExecutor<SQLException> unmarked(SqlExecutor<SQLException> pool) {
+    return (sql, parameters) -> pool.execute(sql, List.copyOf(parameters));
+  }
+
   /** Closing makes a last try, unless the executor may belong to the handler. */
   @ParameterizedTest
   @ValueSource(strings = {"recovered", "down", "bound", "unmarked"})
@@ -137,7 +141,7 @@ class LateWriteTest {
     SqlExecutor<?> db =
         switch (state) {
           case "bound" -> (BoundExecutor<SQLException>) failing::execute;
-          case "unmarked" -> (SqlExecutor<SQLException>) failing::execute;
+          case "unmarked" -> unmarked(failing);
           default -> failing;
         };
     assertThatThrownBy(() -> charge(claim, db, LateWriteTest::never)).hasMessage("connection lost");

@@ -188,7 +188,7 @@ class ResumableTest {
         .hasMessageContaining("lose its types");
     assertThatThrownBy(() -> untyped.run(null, calls, 1)).hasMessageContaining("requires a claim");
     assertThatThrownBy(() -> untyped.delay(Duration.ZERO)).hasMessageContaining("at least 1 ms");
-    SqlExecutor<SQLException> unmarked = calls::execute;
+    SqlExecutor<SQLException> unmarked = (sql, parameters) -> "";
     assertThatThrownBy(() -> Resumer.of(unmarked, List.of(untyped)))
         .hasMessageContaining("needs a pool");
     assertThatThrownBy(() -> Resumer.of(calls, List.of(untyped, untyped)))
