@@ -29,6 +29,7 @@ import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.logging.Level;
 import java.util.logging.Logger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -125,6 +126,7 @@ class ResumableTest {
     var mapper = new ObjectMapper().disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES);
     StepCodec<?> codec = StepJson.of(Class.forName(getClass().getName() + "$" + type), mapper);
     var log = new ArrayList<String>();
+    logger.setLevel(Level.WARNING);
     logger.setFilter(entry -> !log.add(entry.getMessage() + entry.getThrown()));
     try {
       for (boolean isInput : List.of(true, false)) {
