@@ -156,10 +156,12 @@ async def test_invalid_timeout(shop, db, seconds):
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-async def test_fastapi_yield_session(async_claimlock_client, postgres, db, name, is_shared):
-    url, charges, names = postgres.replace("postgresql", "postgresql+asyncpg"), [], {}
+async def test_fastapi_yield_session(async_claimlock_client, postgres, db, name, is_shared, monkeypatch):
+    charges, names = [], {}
+    monkeypatch.setenv("DATABASE_URL", postgres)
     page = (Path(__file__).parents[1] / "docs/steps.md").read_text()
-    exec(re.search(r"## Pools.*?```python\n(.*?)```", page, re.DOTALL)[1], {"DATABASE_URL": url}, names)
+    exec(re.search(r"## Pools.*?```python\n(.*?)```", page, re.DOTALL)[1], names)
+    url = names["url"]
     engine = create_async_engine(url, pool_size=3, max_overflow=0, pool_timeout=0.3) if is_shared else names["engine"]
     app, starved, all_hold = fastapi.FastAPI(), [], asyncio.Event()
     app.router.route_class = idempotent_route(
