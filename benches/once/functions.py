@@ -19,7 +19,6 @@ from claimlock import Resumable, Resumer, Steps
 from claimlock._core.handles import step_reference
 
 SUPPORT = runpy.run_path(str(Path(__file__).parents[2] / "tests/system/effects/database.py"))
-SCHEMAS = {2: SUPPORT["SCHEMA_2"], 3: SUPPORT["SCHEMA"]}
 FUNCTIONS = int(sys.argv[1]) if sys.argv[1:] else 5000
 CALL_SECONDS = 0.3
 COMMITTED_STEP = """
@@ -48,7 +47,7 @@ class Run:
         return self._function | own
 
     def skip_to(self, position: int) -> None:
-        """Writes the earlier steps' rows directly, because running 1,000 steps on schema 2 takes minutes."""
+        """Writes the earlier steps' rows directly, which is faster than running them."""
         while len(self._done) < position - 1:
             self._db.execute(COMMITTED_STEP, self.step(uuid4().hex[:8]))
         self._db.execute("UPDATE claimlock_resumables SET steps = %s WHERE id = %s", [self._done, self._function["id"]])
@@ -61,9 +60,9 @@ class Run:
         self._db.call("close", self._function | {"done": self._done}, "1", "")
 
 
-def connect(schema: str) -> Any:
+def connect() -> Any:
     # Only ANALYZE would replace the plans that a session has cached.
-    url = postgres.create_database(schema, "ALTER TABLE claimlock_effects SET (autovacuum_enabled = off)")
+    url = postgres.create_database(SUPPORT["SCHEMA"], "ALTER TABLE claimlock_effects SET (autovacuum_enabled = off)")
     return SUPPORT["Connection"].connect(url, autocommit=True)
 
 
@@ -134,8 +133,7 @@ def backlog(db: Any) -> str:
 
 with SUPPORT["Postgres"]() as postgres:
     for measure in (step_costs, cached_plans):
-        for version, schema in SCHEMAS.items():
-            with connect(schema) as db:
-                print(f"PostgreSQL CPU on schema {version}: {measure(db)}", flush=True)
-    with connect(SCHEMAS[3]) as db:
+        with connect() as db:
+            print(f"PostgreSQL CPU: {measure(db)}", flush=True)
+    with connect() as db:
         print(f"minutes for {FUNCTIONS} functions that are due: {backlog(db)}")
