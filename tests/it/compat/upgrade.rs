@@ -329,6 +329,8 @@ async fn guide_upgrades_and_rolls_back() {
                 let mut command = shell.program("sh");
                 command.args(["-euc", script]);
                 command.env("OLD", &old).env("NEW", FILE);
+                // These servers need no credential.
+                command.env("CLIENT_CONFIG", "/dev/null");
                 command.env("CLAIMLOCK_REDIS_URL", stores.redis.url());
                 // The guide says to use the server's settings.
                 command.env("CLAIMLOCK_STORE_TIMEOUT", "10s");
