@@ -8,11 +8,11 @@ copy=$root/target/newest/python
 rm -rf "$copy"
 mkdir -p "$copy/clients/python"
 cp -R "$root"/clients/python/{LICENSE,README.md,docs,pyproject.toml,src,tests} "$copy/clients/python"
-ln -s "$root"/{README.md,scripts,src,tests} "$copy"
+ln -s "$root"/{README.md,docs,scripts,src,tests} "$copy"
 cd "$copy/clients/python"
 
 "${PYTHON:-python3}" -m venv .venv
 .venv/bin/pip install --quiet --no-compile '.[celery,drf,fastapi,flask]' \
-    alembic asyncpg flask-cors httpx 'psycopg[binary,pool]' psycopg2-binary pytest redis requests 'sqlalchemy[asyncio]' stripe tenacity
+    alembic asyncpg flask-cors gunicorn httpx 'psycopg[binary,pool]' psycopg2-binary pytest redis requests 'sqlalchemy[asyncio]' stripe tenacity
 .venv/bin/pip freeze | grep -iE '^(celery|django|fastapi|flask|psycopg|sqlalchemy|starlette)'
 .venv/bin/pytest --quiet -m 'not stress' tests/test_{asgi,celery,django*,fastapi,flask,resumable,step_*,timeouts,values,web_docs,wsgi}.py "$@"
