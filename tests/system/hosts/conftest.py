@@ -29,7 +29,8 @@ class Workstation:
 
     def start(self, script):
         options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        command = ["sh", "-ec", script]
+        # A background job inherits an ignored SIGINT, which a shell cannot trap.
+        command = ["env", "--default-signal=INT", "sh", "-ec", script]
         return subprocess.Popen(command, cwd=self.directory, env=self.environment, start_new_session=True, **options)
 
     def run(self, script, code=0):
