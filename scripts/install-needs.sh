@@ -7,7 +7,7 @@
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
 #   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal, grpcurl,
-#   plpgsql-check, ssh
+#   plpgsql-check, ssh, ruby-grpc
 # It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
 # An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
 #
@@ -288,6 +288,12 @@ need_openssl() {
 
 # Runs the gateway's example.
 need_php() { have php || packages+=(php-cli); }
+
+# Generates and runs the Ruby example of examples/generated-stubs.
+need_ruby-grpc() {
+    have ruby && ruby -e 'require "grpc"' 2>/dev/null || packages+=(ruby ruby-grpc)
+    have grpc_ruby_plugin || packages+=(protobuf-compiler-grpc libprotobuf-dev)
+}
 
 # Call the HTTP API in its tests.
 need_curl() { have curl || packages+=(curl); }
