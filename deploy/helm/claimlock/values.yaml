@@ -139,10 +139,9 @@ podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
 
-# An entry without a labelSelector selects this release's pods.
-topologySpreadConstraints:
-  - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
-  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+# Default: the scheduler's own constraints, which spread the pods over nodes, and over zones if the nodes have them.
+# An entry without a labelSelector selects this release's pods; with ScheduleAnyway, only those of the same revision.
+topologySpreadConstraints: []
 
 metrics:
   # The `job` label in the ServiceMonitor, alerts and dashboard. Releases that share a Prometheus each need their own.

@@ -28,6 +28,32 @@
 {{- merge dict (.Values.autoscaling | default dict) (dict "minReplicas" 2 "maxReplicas" 10 "targetCPUUtilizationPercentage" 80) | toJson -}}
 {{- end -}}
 
+{{/*
+The pod's topology spread constraints, as a JSON array. The default is none, because only the scheduler's own constraints
+tolerate a node without a zone label. `--reuse-values` carries over the default of charts up to 0.6.0, which is dropped.
+*/}}
+{{- define "claimlock.spread" -}}
+{{- $previousDefault := list -}}
+{{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" -}}
+{{- $previousDefault = append $previousDefault (dict "topologyKey" . "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway") -}}
+{{- end -}}
+{{- $constraints := list -}}
+{{- if ne (toJson .Values.topologySpreadConstraints) (toJson $previousDefault) -}}
+{{- range .Values.topologySpreadConstraints -}}
+{{- $defaults := dict -}}
+{{- if not (hasKey . "labelSelector") -}}
+{{- $_ := set $defaults "labelSelector" (dict "matchLabels" (include "claimlock.selectorLabels" $ | fromYaml)) -}}
+{{- /* Pods that a rollout is about to stop must not count. For a hard constraint, that could stall the rollout. */ -}}
+{{- if and (eq .whenUnsatisfiable "ScheduleAnyway") (not (hasKey . "matchLabelKeys")) -}}
+{{- $_ := set $defaults "matchLabelKeys" (list "pod-template-hash") -}}
+{{- end -}}
+{{- end -}}
+{{- $constraints = append $constraints (merge (deepCopy .) $defaults) -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $constraints -}}
+{{- end -}}
+
 {{- define "claimlock.serverName" -}}
 {{- (.Values.cli).serverName | default (printf "%s.%s.svc" (include "claimlock.fullname" .) .Release.Namespace) -}}
 {{- end -}}

@@ -65,11 +65,8 @@ spec:
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
-      {{- if and .Values.topologySpreadConstraints (not $embedded) }}
-      topologySpreadConstraints:
-        {{- range .Values.topologySpreadConstraints }}
-        - {{ hasKey . "labelSelector" | ternary dict (dict "labelSelector" (dict "matchLabels" $release)) | merge (deepCopy .) | toJson }}
-        {{- end }}
+      {{- with and (not $embedded) (include "claimlock.spread" . | fromJsonArray) }}
+      topologySpreadConstraints: {{ toJson . }}
       {{- end }}
       containers:
         - name: claimlock
