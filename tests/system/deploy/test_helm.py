@@ -6,16 +6,17 @@ import os
 import re
 import shutil
 from contextlib import ExitStack
+from urllib.request import urlopen
 
 import pytest
 from cluster import control_plane
 from kubelet import run_pod
 from stores import create_certificates, postgres
-from support import ROOT, claimlock, code_blocks, eventually, once, redis, run
+from support import ROOT, claimlock, code_blocks, daemon, eventually, once, redis, run
 
 CHART = ROOT / "deploy/helm/claimlock"
 # The released commits that have a chart.
-RELEASES = ["8162bfa", "fe242b28", "01565665", "7cf57a88"]
+RELEASES = ["8162bfa", "fe242b28", "01565665", "7cf57a88", "cdc01e61"]
 REDIS = "redis.url=redis://127.0.0.1:1"
 LEDGER = "ledger.url=postgres://claimlock@127.0.0.1:1/claimlock"
 QUORUM = "lockQuorum.urls={redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3}"
@@ -208,9 +209,8 @@ def test_the_documented_production_values_work(namespace, chart, certificates, t
 
     labels = pods[0]["metadata"]["labels"].items()
     selectors = [service["spec"]["selector"] for service in namespace.list("service")]
-    selectors += [spread["labelSelector"]["matchLabels"] for spread in pods[0]["spec"]["topologySpreadConstraints"]]
     selectors += [namespace.get("networkpolicy", "claimlock")["spec"]["podSelector"]["matchLabels"]]
-    assert [bool(selector) and selector.items() <= labels for selector in selectors] == [True] * 5
+    assert [bool(selector) and selector.items() <= labels for selector in selectors] == [True] * 3
     eventually("the budget to cover the pods", lambda: namespace.get("pdb", "claimlock")["status"]["expectedPods"] == 3)
     assert pods[0]["spec"]["containers"][0]["image"].endswith("-slim")
     assert namespace.list("pvc") == []
@@ -355,6 +355,31 @@ def test_a_config_typo_spares_old_pods(namespace, chart, previous, tmp_path_fact
     assert (rollback.returncode, namespace.get("deployment", "claimlock")["spec"]) == (0, spec), rollback.stderr
 
 
+def spread_constraints(namespace):
+    return namespace.get("deployment", "claimlock")["spec"]["template"]["spec"].get("topologySpreadConstraints")
+
+
+def test_an_upgrade_leaves_spreading_to_the_scheduler(namespace, chart, released):
+    install(namespace, released, REDIS)
+    assert len(spread_constraints(namespace)) == 2
+    for values in ["--reuse-values", REDIS]:
+        install(namespace, chart, values)
+        assert spread_constraints(namespace) is None
+
+
+def test_own_spread_constraints_are_kept(namespace, chart, released):
+    soft = {"topologyKey": "kubernetes.io/hostname", "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
+    hard = soft | {"whenUnsatisfiable": "DoNotSchedule"}
+    selective = soft | {"topologyKey": "rack", "labelSelector": {"matchLabels": {"team": "payments"}}}
+    install(namespace, released, REDIS, values=json.dumps({"topologySpreadConstraints": [soft, hard, selective]}))
+    expected = spread_constraints(namespace)
+    expected[0]["matchLabelKeys"] = ["pod-template-hash"]
+    install(namespace, chart, "--reuse-values")
+    assert spread_constraints(namespace) == expected
+    # The API server admits the new revision's first pod.
+    namespace.pods(3)
+
+
 def test_doctor_with_a_separate_client_ca(namespace, chart, certificates, tmp_path):
     for name, directory in [("server", certificates), ("client", create_certificates(tmp_path))]:
         files = ",".join(f"{file}={directory / file}" for file in ["tls.crt", "tls.key", "ca.crt"])
@@ -486,9 +511,19 @@ def test_the_documented_cronjob_is_admitted_and_runs_once(namespace, chart, tmp_
     command = [word.replace(f"$({name['name']})", pod["metadata"]["labels"][label]) for word in job["command"]]
     assert command[:3] == ["claimlock", "once", "report-1"]
 
-    (tmp_path / "make-report").write_text(f"#!/bin/sh\necho ran >> {tmp_path}/runs\n")
+    script = f"echo ran >> {tmp_path}/runs; until [ -e {tmp_path}/finish ]; do sleep 0.1; done"
+    (tmp_path / "make-report").write_text(f"#!/bin/sh\n{script}\n")
     (tmp_path / "make-report").chmod(0o755)
     with run_pod(namespace, server, tmp_path) as container:
-        env = {"PATH": str(tmp_path), endpoint["name"]: f"http://{container.addresses[7420]}"}
-        assert [claimlock(*command[1:], **env).returncode for _ in range(2)] == [0, 0]
+        env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", endpoint["name"]: f"http://{container.addresses[7420]}"}
+        with daemon(os.environ["CLAIMLOCK_BIN"], *command[1:], env=env) as first:
+            first.wait_for("the first run", (tmp_path / "runs").exists)
+            # The control: without the wait, a duplicate pod fails.
+            assert claimlock(*(word.replace("3h", "0s") for word in command[1:]), **env).returncode == 75
+            with daemon(os.environ["CLAIMLOCK_BIN"], *command[1:], env=env) as duplicate:
+                metrics = f"http://{container.addresses[7421]}/metrics"
+                duplicate.wait_for("its wait", lambda: b"\nclaimlock_waiters 1\n" in urlopen(metrics).read())
+                (tmp_path / "finish").touch()
+                assert [pod.process.wait(30) for pod in [first, duplicate]] == [0, 0]
+        assert claimlock(*command[1:], **env).returncode == 0
     assert (tmp_path / "runs").read_text() == "ran\n"
