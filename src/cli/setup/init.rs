@@ -79,13 +79,20 @@ impl Init {
         self.hosts.extend(service);
         self.validate()?;
         let settings = self.settings.load()?;
+        let service_names = self.kubernetes.as_deref().map(kubernetes::service_names);
+        let names = service_names.unwrap_or_else(|| self.hosts.clone());
         let certificate = match &settings.tls {
             Some(own) => Certificate::load(own, self.ca_file.as_deref(), &self.hosts)?,
-            None => Certificate::create(&self.hosts)?,
+            None => Certificate::create(&names)?,
         };
         let (mut files, mut steps) = (Files::default(), Vec::new());
         let (mut server, mut operator) = (Directory::default(), Directory::default());
         let mut warnings = stores::add_redis_and_ledger(&settings, &mut server)?;
+        let rejected = certificate.rejected_names(&names);
+        if !rejected.is_empty() {
+            let names = rejected.join(", ");
+            warnings.push(format!("--tls-cert-file is not valid for {names}"));
+        }
         match stores::add_steps(&settings, &mut server, &mut operator, &mut warnings)? {
             Some(sql) => {
                 files.add(setup::FILE_NAME, sql);

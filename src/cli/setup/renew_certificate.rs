@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::init::certificate::{Certificate, parse_host, read_text};
 use super::init::files::{self, shell_word};
-use super::init::kubernetes::SECRET_FILE;
+use super::init::kubernetes::{SECRET_FILE, service_names};
 use crate::cli::Error;
 use crate::cli::terminal::output;
 use crate::config::SettingsError;
@@ -67,7 +67,11 @@ impl RenewCertificate {
             ca: Some(read_text(path("ca/ca.crt"))?),
             ca_key: Some(ca_key),
         };
-        certificate.renew(&self.hosts)?;
+        // Before 0.7.0, init gave the certificate only one of the Services' names.
+        let namespace = (secret.as_ref()).and_then(|it| it["metadata"]["namespace"].as_str());
+        let mut names = namespace.map(service_names).unwrap_or_default();
+        names.extend_from_slice(&self.hosts);
+        certificate.renew(&names)?;
 
         let word = |name| shell_word(&path(name).to_string_lossy());
         let next = match &mut secret {

@@ -159,6 +159,50 @@ async fn script_update_keeps_hosts_edits_and_secrets() {
 }
 
 #[tokio::test]
+async fn certificate_names_both_services() {
+    let sh = shell();
+    let verify = async |name: &str| {
+        let chain = "grep tls.crt d/kubernetes/secret.json | cut -d'\"' -f4 | base64 -d";
+        let verify = format!("openssl verify -CAfile d/ca/ca.crt -verify_hostname {name}");
+        script(&sh, &format!("{chain} | {verify} || true"))
+            .await
+            .contains("OK")
+    };
+    let verify_all = async |namespace: &str| {
+        for service in ["claimlock", "claimlock-headless"] {
+            for domain in ["", ".NS", ".NS.svc", ".NS.svc.cluster.local"] {
+                let name = service.to_owned() + &domain.replace("NS", namespace);
+                assert!(verify(&name).await, "{name}");
+            }
+        }
+    };
+    sh.exits(0, &format!("init d --kubernetes pay {STORES}"))
+        .await;
+    verify_all("pay").await;
+
+    // Like that of an earlier release, the certificate now lacks names of the Secret's namespace.
+    let secret = "d/kubernetes/secret.json";
+    sh.write(secret, sh.read(secret).replace("\"pay\"", "\"shop\""));
+    assert!(!verify("claimlock-headless.shop.svc").await);
+    sh.exits(0, "renew-certificate d").await;
+    verify_all("shop").await;
+
+    sh.exits(0, &format!("init numeric --kubernetes 42 {STORES}"))
+        .await;
+    sh.exits(0, "renew-certificate numeric").await;
+
+    // The user's own certificate needs only the name that the clients' files use.
+    sh.exits(0, &format!("init own --host claimlock.pay.svc {STORES}"))
+        .await;
+    let tls = "--tls-cert-file own/server/tls.crt --tls-key-file own/server/tls.key --ca-file own/ca/ca.crt";
+    let init = format!("init e --kubernetes pay {tls} {STORES}");
+    assert_contains(
+        &sh.exits(0, &init).await.stderr,
+        &["claimlock-headless.pay.svc"],
+    );
+}
+
+#[tokio::test]
 async fn renewal_changes_only_the_certificate() {
     for (flag, file, check) in [
         ("--host a,::1", "server/tls.crt", "-verify_ip ::1"),

@@ -156,6 +156,12 @@ impl Certificate {
         Ok(())
     }
 
+    /// Those of `names` by which clients cannot connect.
+    pub(super) fn rejected_names<'a>(&self, names: &'a [String]) -> Vec<&'a str> {
+        let is_rejected = |name: &&String| self.verify(std::slice::from_ref(name)).is_err();
+        Vec::from_iter(names.iter().filter(is_rejected).map(String::as_str))
+    }
+
     pub(super) fn is_private(&self) -> bool {
         self.ca_key.is_some()
     }

@@ -4,6 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
 use super::Init;
+use super::certificate::parse_host;
 use super::files::{Directory, Files};
 use crate::config::{expand_config_dir, variable};
 
@@ -25,6 +26,21 @@ pub(super) fn parse_namespace(text: &str) -> Result<String, &'static str> {
 
 pub(super) fn service(namespace: &str) -> String {
     format!("claimlock.{namespace}.svc")
+}
+
+/// Every DNS name of the chart's two Services, in a cluster with the default domain.
+pub(in crate::cli) fn service_names(namespace: &str) -> Vec<String> {
+    let names = ["claimlock", "claimlock-headless"].map(|service| {
+        [
+            service.to_owned(),
+            format!("{service}.{namespace}"),
+            format!("{service}.{namespace}.svc"),
+            format!("{service}.{namespace}.svc.cluster.local"),
+        ]
+    });
+    // A namespace may be a number, which cannot end a DNS name.
+    let names = names.as_flattened().iter();
+    names.filter_map(|name| parse_host(name).ok()).collect()
 }
 
 /// Returns the user's remaining steps.
