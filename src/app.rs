@@ -9,7 +9,7 @@ pub use crate::compat::app::*;
 
 use crate::access::{Authenticator, CredentialsError};
 use crate::application::{self, Database};
-use crate::config::{Config, Fsync, SettingsError, StepsDatabase};
+use crate::config::{Config, Fsync, SettingsError, StepsDatabase, oom_kills};
 use crate::coordinator::Coordinator;
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::{Limits, MaxRetention};
@@ -17,7 +17,7 @@ use crate::ledger::{BadLedgerUrl, Ledger, LedgerSettings, MigrateError, Migrated
 use crate::log_queue;
 use crate::metrics::{Metrics, TenantLimit};
 use crate::rpc::{self, GracefulShutdown, Health, Port, ServeSettings, Tls, TlsError};
-use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings};
+use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings, MemorySettings};
 use crate::store::{BadUrl, ConnectOptions, LockStore, Quorum, Store, StoreSettings};
 use crate::telemetry::Telemetry;
 use crate::trace;
@@ -259,11 +259,7 @@ pub(crate) async fn run_announced(
     announce: impl FnOnce(&Listeners),
 ) -> Result<(), Error> {
     let Some(redis) = redis_options(&settings) else {
-        let embedded = Embedded::start(EmbeddedSettings {
-            data_dir: settings.data_folder()?,
-            fsync_always: settings.embedded_fsync == Fsync::Always,
-        })
-        .await?;
+        let embedded = start_embedded(&settings).await?;
         let redis = embedded.redis_url().as_str().into();
         let lost = embedded.has_lost_data();
         let served = serve(&settings, redis, lost, listeners, shutdown, announce).await;
@@ -279,6 +275,20 @@ pub(crate) async fn run_announced(
     };
     serve(&settings, redis, false, listeners, shutdown, announce).await?;
     Ok(())
+}
+
+async fn start_embedded(settings: &Config) -> Result<Embedded, Error> {
+    let embedded = EmbeddedSettings {
+        data_dir: settings.data_folder()?,
+        fsync_always: settings.embedded_fsync == Fsync::Always,
+    };
+    let memory = MemorySettings {
+        configured: settings.embedded_max_memory,
+        derived: settings.derived_embedded_memory(),
+        oom_kills,
+    };
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    Ok(Embedded::start_within(embedded, &search_path, memory).await?)
 }
 
 fn authenticator(settings: &Config) -> Result<Authenticator, CredentialsError> {

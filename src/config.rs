@@ -47,6 +47,7 @@ use crate::domain::limits::TenantRetention;
 use crate::domain::name::Tenant;
 use crate::domain::quota::Quotas;
 use crate::tls::TlsFiles;
+pub(crate) use cgroup::oom_kills;
 pub use client::ClientSettings;
 pub use environment::{CLIENT_VARIABLES, PREFIX, Traces, Warning};
 use file::ConfigFile;
@@ -96,6 +97,8 @@ pub(crate) struct Config {
     pub data_dir: Option<PathBuf>,
     /// The fsync policy of the embedded store.
     pub embedded_fsync: Fsync,
+    /// The configured memory limit of the embedded store, in bytes; zero means unlimited.
+    pub embedded_max_memory: Option<u64>,
     /// Whether new claims are refused while a loss of claims is unacknowledged.
     pub refuse_claims_after_data_loss: bool,
     /// The operator's name for a loss in Redis that the server cannot detect.
@@ -177,6 +180,12 @@ impl Config {
                      set --data-dir or --redis-url",
                 )
             })
+    }
+
+    /// The memory limit of an embedded store that fits this process's container, if that has one.
+    pub fn derived_embedded_memory(&self) -> Option<u64> {
+        let (container, requests) = (cgroup::memory_limit()?, self.request_memory as u64);
+        Some(store::embedded_memory_within(container, requests))
     }
 }
 

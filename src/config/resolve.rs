@@ -66,6 +66,7 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
         store_timeout: sources.duration(&store::TIMEOUT)?,
         data_dir: store::data_dir(sources)?,
         embedded_fsync: sources.get(&store::EMBEDDED_FSYNC, values::fsync)?,
+        embedded_max_memory: store::embedded_max_memory(sources)?,
         refuse_claims_after_data_loss: sources.switch(&store::REFUSE_AFTER_LOSS)?,
         record_data_loss: sources.optional(&store::RECORD_LOSS, |name| Ok(name.to_owned()))?,
         lock_quorum: quorum::read(sources)?,

@@ -29,6 +29,7 @@ pub(super) const TOPIC: Topic = Topic {
         TIMEOUT,
         DATA_DIR,
         EMBEDDED_FSYNC,
+        EMBEDDED_MAX_MEMORY,
         REFUSE_AFTER_LOSS,
         RECORD_LOSS,
     ],
@@ -170,6 +171,37 @@ pub(super) const EMBEDDED_FSYNC: Setting = Setting::new(
      acknowledged write",
 )
 .default("everysec");
+
+const EMBEDDED_MAX_MEMORY: Setting = Setting::new(
+    "embedded-max-memory",
+    "SIZE",
+    "Memory use at which the embedded store refuses new claims and locks; 0 means unlimited. The \
+     default is unlimited outside a container with a memory limit, and for data from a backup or \
+     from a version before 0.7.0",
+)
+.if_unset("derived from the container's memory limit")
+.range("4MiB", "1TiB");
+
+pub(super) fn embedded_max_memory(sources: &mut Sources) -> Result<Option<u64>, SettingsError> {
+    let bytes = sources.optional(&EMBEDDED_MAX_MEMORY, |text| match values::any_size(text)? {
+        0 => Ok(0),
+        _ => (EMBEDDED_MAX_MEMORY.size(text)).map_err(|problem| format!("{problem}, or 0")),
+    })?;
+    Ok(bytes.map(|bytes| bytes as u64))
+}
+
+/// The default of [`EMBEDDED_MAX_MEMORY`], in whole mebibytes.
+///
+/// Requests can use twice their limit. The store gets half of the rest, because it can exceed its
+/// limit by the results of running work, and by the pages that change during an AOF rewrite.
+pub(super) fn embedded_memory_within(container_bytes: u64, request_bytes: u64) -> u64 {
+    const MIB: u64 = 1 << 20;
+    const IDLE_PROCESSES: u64 = 32 * MIB;
+    let rest = container_bytes.saturating_sub(2 * request_bytes + IDLE_PROCESSES);
+    // Requests rarely reach their limit, whereas a store without capacity would refuse everything.
+    let minimum = (container_bytes / 8).max(4 * MIB);
+    (rest / 2).max(minimum) / MIB * MIB
+}
 
 /// Credentials and TLS files for Redis. The files are read for each new connection.
 #[derive(Clone, Default)]

@@ -7,6 +7,8 @@
 mod aof;
 mod data_dir;
 pub mod inspect;
+mod memory;
+mod permissions;
 mod restore;
 mod server;
 
@@ -23,6 +25,8 @@ use tokio::task::JoinHandle;
 use tokio::time;
 
 use data_dir::{DataDir, failed_at};
+pub(crate) use memory::MemorySettings;
+use memory::OomWatch;
 use server::{Launcher, Process};
 
 /// How long `start` waits for readiness. A broken server exits within milliseconds. One with a
@@ -164,6 +168,15 @@ impl Embedded {
         settings: EmbeddedSettings,
         search_path: &OsStr,
     ) -> Result<Self, EmbeddedError> {
+        Self::start_within(settings, search_path, MemorySettings::UNLIMITED).await
+    }
+
+    /// Like [`Embedded::start_from`], but limits the server's memory.
+    pub(crate) async fn start_within(
+        settings: EmbeddedSettings,
+        search_path: &OsStr,
+        memory: MemorySettings,
+    ) -> Result<Self, EmbeddedError> {
         let program = server::find_program(search_path, &settings.data_dir)
             .ok_or(EmbeddedError::NoServerProgram)?;
         let dir = DataDir::open(&settings.data_dir)?;
@@ -172,17 +185,25 @@ impl Embedded {
             let path = dir.path();
             let was_used = path.join(server::LAST_PROGRAM_FILE).exists();
             has_lost_data = was_used && !restore::has_data(path);
-            let prepared = restore::prepare(path);
+            let mut prepared = restore::prepare(path);
+            if !was_used && restore::is_empty(path) {
+                prepared = prepared.and_then(|()| memory::mark_as_new(path));
+            }
             lock.unlock().and(prepared).map_err(failed_at(path))?;
         }
         let url = dir.socket_url();
         let socket = dir.socket_to_connect().to_owned();
-        let launcher = Launcher::new(program, dir, settings.fsync_always);
+        let max_memory = memory.limit_for(dir.path());
+        let launcher = Launcher::new(program, dir, settings.fsync_always, max_memory);
+        let mut oom = OomWatch::new(&memory);
 
         let mut process = launcher.start_or_adopt().await?;
         let is_spawned = process.is_spawned();
         tokio::select! {
-            exit = process.wait_for_exit() => return Err(launcher.startup_error(exit)),
+            exit = process.wait_for_exit() => {
+                oom.report(exit.status);
+                return Err(launcher.startup_error(exit));
+            }
             ready = time::timeout(STARTUP_WAIT, launcher.wait_ready(is_spawned)) => {
                 if ready.is_err() {
                     tracing::warn!("embedded server is not ready yet; it may still be loading data");
@@ -190,7 +211,7 @@ impl Embedded {
             }
         }
         let (stop, stopped) = oneshot::channel();
-        let supervisor = tokio::spawn(supervise(launcher, process, stopped));
+        let supervisor = tokio::spawn(supervise(launcher, process, oom, stopped));
         Ok(Self {
             url,
             socket,
@@ -246,6 +267,7 @@ async fn shut_down(launcher: &Launcher, process: Process, timeout: Duration) {
 async fn supervise(
     launcher: Launcher,
     mut process: Process,
+    mut oom: OomWatch,
     mut stop: oneshot::Receiver<Duration>,
 ) {
     let mut backoff = INITIAL_BACKOFF;
@@ -270,6 +292,7 @@ async fn supervise(
         if since.elapsed() > STABLE_UPTIME {
             backoff = INITIAL_BACKOFF;
         }
+        oom.report(exit.status);
         tracing::error!(
             status = exit.status.map(tracing::field::display),
             log_tail = exit.log_tail,

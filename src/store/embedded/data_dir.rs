@@ -11,14 +11,14 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process;
 
 use nix::unistd::Pid;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use super::EmbeddedError;
+use super::{EmbeddedError, permissions};
 
 const INSTANCE_LOCK: &str = "claimlock.lock";
 const SERVER_LOCK: &str = "server.lock";
@@ -74,8 +74,8 @@ impl DataDir {
             .map_err(&failed)?;
         // Redis reports its directory with symbolic links resolved.
         let path = fs::canonicalize(path).map_err(&failed)?;
-        let mode = fs::metadata(&path).map_err(&failed)?.permissions().mode();
-        if mode & 0o007 != 0 {
+        permissions::protect(&path);
+        if permissions::is_exposed(&path) {
             tracing::warn!(folder = %path.display(), "other users can read the data directory");
         }
         let lock = lock_for_instance(&path)?;

@@ -1,12 +1,11 @@
 //! Read-only inspection of the embedded server and its data directory, for `claimlock doctor`.
 
-use super::EmbeddedError;
 use super::data_dir::{Socket, failed_at};
 use super::server::find_program;
+use super::{EmbeddedError, permissions};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -110,7 +109,7 @@ fn inspect_data_dir(path: &Path) -> DataDirStatus {
     match fs::metadata(path) {
         Ok(found) if !found.is_dir() => DataDirStatus::NoFolder,
         Ok(_) if !may_write(path) => DataDirStatus::NotWritable,
-        Ok(found) if found.permissions().mode() & 0o007 != 0 => DataDirStatus::OpenToOthers,
+        Ok(_) if permissions::is_exposed(path) => DataDirStatus::OpenToOthers,
         Ok(_) => DataDirStatus::Usable,
         Err(_) => {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());

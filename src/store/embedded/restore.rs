@@ -2,6 +2,7 @@
 //! (AOF) enabled, the server itself ignores snapshots and starts empty.
 
 use super::aof::{AOF_DIR, MANIFEST, copy_durably};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -19,6 +20,11 @@ const UNUSED_AOF_BYTES: u64 = 512 << 10;
 /// Whether the server has data of its own in `dir`.
 pub(super) fn has_data(dir: &Path) -> bool {
     dir.join(AOF_DIR).join(MANIFEST).exists()
+}
+
+/// Whether `dir` has neither data nor a backup.
+pub(super) fn is_empty(dir: &Path) -> bool {
+    !has_data(dir) && data_files(dir).is_empty()
 }
 
 /// Prepares `dir`, in which no server is running, so that the next one loads its backup.
@@ -69,11 +75,14 @@ fn data_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries.filter(|entry| {
         let name = entry.file_name().to_string_lossy().into_owned();
-        (name.contains(".rdb") || name.contains(".aof"))
-            && !name.starts_with("temp-")
-            && !name.starts_with("damaged-")
+        is_data_file(name.as_ref()) && !name.starts_with("temp-") && !name.starts_with("damaged-")
     });
     files.map(|entry| entry.path()).collect()
+}
+
+pub(super) fn is_data_file(name: &OsStr) -> bool {
+    let name = name.to_string_lossy();
+    name.contains(".rdb") || name.contains(".aof")
 }
 
 /// Whether the AOF has never held a claim.

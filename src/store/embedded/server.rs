@@ -62,7 +62,8 @@ pub(super) fn find_program(search_path: &OsStr, dir: &Path) -> Option<PathBuf> {
 pub(super) struct Launcher {
     program: PathBuf,
     dir: DataDir,
-    appendfsync: &'static str,
+    /// The settings that also apply to an adopted server.
+    required: Vec<(&'static str, String)>,
 }
 
 /// A server process, which may have just exited.
@@ -95,11 +96,24 @@ enum Ownership {
 }
 
 impl Launcher {
-    pub(super) fn new(program: PathBuf, dir: DataDir, fsync_always: bool) -> Self {
+    pub(super) fn new(
+        program: PathBuf,
+        dir: DataDir,
+        fsync_always: bool,
+        max_memory: Option<u64>,
+    ) -> Self {
+        let appendfsync = if fsync_always { "always" } else { "everysec" };
+        let mut required = vec![
+            ("appendonly", "yes".to_owned()),
+            ("appendfsync", appendfsync.to_owned()),
+            // Before the limit, so that an adopted server evicts nothing.
+            ("maxmemory-policy", "noeviction".to_owned()),
+        ];
+        required.extend(max_memory.map(|bytes| ("maxmemory", bytes.to_string())));
         Self {
             program,
             dir,
-            appendfsync: if fsync_always { "always" } else { "everysec" },
+            required,
         }
     }
 
@@ -234,20 +248,15 @@ impl Launcher {
             .await
     }
 
-    /// Checks that the server uses our data directory. If so, applies our durability settings,
+    /// Checks that the server uses our data directory. If so, applies the required settings,
     /// which may differ from those it was started with.
     async fn check_ownership(&self, deadline: Instant) -> Ownership {
         let result: RedisResult<bool> = async {
             let left = deadline.saturating_duration_since(Instant::now());
             let mut connection = self.connect(left).await?;
-            let required = [
-                ("appendonly", "yes"),
-                ("appendfsync", self.appendfsync),
-                ("maxmemory-policy", "noeviction"),
-            ];
             // Pipelined, because a loading server responds only intermittently.
             let mut pipeline = redis::pipe();
-            for name in iter::once("dir").chain(required.map(|(name, _)| name)) {
+            for name in iter::once("dir").chain(self.required.iter().map(|(name, _)| *name)) {
                 pipeline.cmd("CONFIG").arg("GET").arg(name);
             }
             let responses: Vec<(String, Vec<u8>)> = pipeline.query_async(&mut connection).await?;
@@ -257,7 +266,7 @@ impl Launcher {
             if dir != self.dir.path().as_os_str().as_bytes() {
                 return Ok(false);
             }
-            for ((name, value), (_, current)) in required.iter().zip(current) {
+            for ((name, value), (_, current)) in self.required.iter().zip(current) {
                 // A loading server rejects some of these even if the value is unchanged.
                 if current != value.as_bytes() {
                     let mut change = redis::cmd("CONFIG");
@@ -360,24 +369,23 @@ impl Launcher {
     /// Passes all settings as arguments, so that no system configuration file is read.
     fn arguments(&self) -> Vec<OsString> {
         let dir = self.dir.path();
-        let settings: [(&str, &OsStr); 12] = [
+        let settings: [(&str, &OsStr); 9] = [
             ("--port", "0".as_ref()),
             ("--unixsocket", self.dir.socket_to_listen().as_ref()),
             ("--unixsocketperm", "700".as_ref()),
             ("--dir", dir.as_ref()),
             ("--daemonize", "no".as_ref()),
-            ("--appendonly", "yes".as_ref()),
-            ("--appendfsync", self.appendfsync.as_ref()),
             // A partial write by a killed server was never acknowledged and can be discarded.
             ("--aof-load-truncated", "yes".as_ref()),
             ("--save", "".as_ref()),
-            ("--maxmemory-policy", "noeviction".as_ref()),
             ("--pidfile", "redis.pid".as_ref()),
             ("--logfile", "".as_ref()),
         ];
+        let required = self.required.iter();
         settings
             .iter()
             .flat_map(|(name, value)| [OsString::from(name), value.to_os_string()])
+            .chain(required.flat_map(|(name, value)| [format!("--{name}").into(), value.into()]))
             .collect()
     }
 }

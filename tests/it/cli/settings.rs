@@ -68,7 +68,7 @@ const SETTINGS: [(&str, &str, &str); 45] = [
 const WITHOUT_DEFAULT: &str = "redis-url redis-url-file redis-user redis-password \
     redis-password-file redis-ca-file redis-cert-file redis-key-file redis-sentinel-user \
     redis-sentinel-password redis-sentinel-password-file redis-replica-acks data-dir ledger-url \
-    ledger-url-file ledger-password ledger-password-file record-data-loss";
+    ledger-url-file ledger-password ledger-password-file record-data-loss embedded-max-memory";
 
 /// The settings that enable a protection.
 const PROTECTIONS: &str = "lock-quorum-url lock-quorum-url-file tls-cert-file tls-key-file \

@@ -1,11 +1,15 @@
 //! `claimlock serve` with its embedded Redis.
 
+use crate::support::BOUND;
+use crate::support::client_ext::ClientExt as _;
 use crate::support::data_dir::{DataDir, server_pid_at, wait_for_exit};
 use crate::support::outcome::Request as _;
-use crate::support::program::{Program, claimlock, path};
+use crate::support::program::{FILE, Program, claimlock, path};
 use crate::support::requests::{claim, complete, response};
+use crate::support::shell::{Shell, assert_contains};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::fs;
 use std::process::Stdio;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -64,6 +68,66 @@ async fn claims_survive_sigkill() {
     program.signal(Signal::SIGTERM);
     assert_eq!(program.wait().await.code(), Some(0));
     wait_for_exit(redis).await;
+}
+
+/// `tests/system/deploy/test_container.py` tests the limit that a cgroup gives.
+#[tokio::test]
+async fn memory_limit_refuses_only_new_work() {
+    let dir = DataDir::new();
+    let data_dir = format!("--data-dir={}", dir.path.display());
+    let start = async |limit| {
+        let limit = format!("--embedded-max-memory={limit}");
+        Program::serve_binary(FILE, &[&data_dir, &limit, "--store-timeout=10s"]).await
+    };
+    let (keys, body) = (["a", "b", "c", "d", "e", "f"], vec![b'x'; 1_000_000]);
+    let mut program = start("4MiB").await;
+    let client = program.coordination().await;
+    for key in keys {
+        client.call(claim(key, "a")).await.claimed();
+    }
+    for key in keys {
+        let completed = complete(key, "a", &body).send(client.clone()).await;
+        completed.unwrap();
+    }
+    let (shell, doctor) = (Shell::new(program.grpc), format!("doctor {data_dir}"));
+    let report = shell.exits(83, &doctor).await.stdout;
+    assert_contains(&report, &["--embedded-max-memory"]);
+
+    // After SIGKILL, the next start adopts the store.
+    for (signal, limit, is_full) in [
+        (Signal::SIGTERM, "4MiB", true),
+        (Signal::SIGKILL, "0", false),
+        (Signal::SIGKILL, "5MiB", true),
+    ] {
+        program.signal(signal);
+        program.wait().await;
+        program = start(limit).await;
+        let client = program.coordination().await;
+        for key in keys {
+            let replay = client.call(claim(key, "b")).await.replay();
+            assert!(replay.response == Some(response(&body)));
+        }
+        let refusal = claim(limit, "a").send(client).await.err();
+        let says_full = refusal.map(|status| status.message().contains("store is full"));
+        assert_eq!(says_full, is_full.then_some(true), "{limit}");
+    }
+}
+
+#[tokio::test]
+async fn only_an_empty_directory_gets_the_derived_limit() {
+    let (dir, restored) = (DataDir::new(), DataDir::new());
+    let is_marked = |dir: &DataDir| dir.path.join("limit-memory").exists();
+    dir.start().await.stop(BOUND).await;
+    assert!(is_marked(&dir));
+
+    fs::remove_file(dir.path.join("limit-memory")).unwrap();
+    fs::create_dir(&restored.path).unwrap();
+    let snapshot = dir.path.join("appendonlydir/appendonly.aof.1.base.rdb");
+    fs::copy(snapshot, restored.path.join("dump.rdb")).unwrap();
+    for dir in [dir, restored] {
+        dir.start().await.stop(BOUND).await;
+        assert!(!is_marked(&dir));
+    }
 }
 
 /// Scripts take the line with the addresses as a successful start.

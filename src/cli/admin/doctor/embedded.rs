@@ -28,7 +28,10 @@ pub(super) async fn run(settings: &Config, timeout: Duration) -> Vec<Check> {
         Ok(ServerStatus::Running(running)) => {
             let target = format!("the embedded store in {shown}");
             match examine(running.url().as_str(), timeout).await {
-                Ok(found) => store::checks(&found, &target),
+                Ok(found) => {
+                    let checks = store::checks(&found, &target).into_iter();
+                    checks.map(with_embedded_advice).collect()
+                }
                 Err(why) => vec![store::unreachable(&why, &target, timeout)],
             }
         }
@@ -50,6 +53,13 @@ pub(super) async fn run(settings: &Config, timeout: Duration) -> Vec<Check> {
             "choose another directory with --data-dir",
         )],
     }
+}
+
+/// A limit that is set in the store itself would not survive its restart.
+fn with_embedded_advice(mut check: Check) -> Check {
+    let setting = "(--embedded-max-memory, or the container's memory limit)";
+    check.advice = (check.advice).map(|advice| advice.replace(store::SET_MAX_MEMORY, setting));
+    check
 }
 
 fn check_program(program: Option<&Program>) -> Check {

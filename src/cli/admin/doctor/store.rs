@@ -13,6 +13,7 @@ use crate::store::doctor::{
 
 const CHECK: &str = "store";
 const MEMORY_WARNING_PERCENT: u64 = 90;
+pub(super) const SET_MAX_MEMORY: &str = "(redis-cli CONFIG SET maxmemory)";
 
 /// Maps a connection failure to a finding and a fix.
 pub(super) fn unreachable(why: &Unreachable, target: &str, timeout: Duration) -> Check {
@@ -292,8 +293,9 @@ fn check_memory(memory: &ProbeResult<Memory>) -> Vec<Check> {
                 Check::warn(
                     usage,
                     format!("{text}: new claims and locks fail when memory is full"),
-                    "raise the limit (redis-cli CONFIG SET maxmemory), or reduce retention or \
-                     response sizes",
+                    format!(
+                        "raise the limit {SET_MAX_MEMORY}, or reduce retention or response sizes"
+                    ),
                 )
             }
         }
@@ -352,8 +354,7 @@ fn check_writes(writes: &Writes, server: &ProbeResult<Server>) -> Check {
         ),
         Writes::OutOfMemory => (
             "rejected: out of memory (OOM)".to_owned(),
-            "raise the limit (redis-cli CONFIG SET maxmemory), or free memory (redis-cli \
-             --bigkeys)",
+            &*format!("raise the limit {SET_MAX_MEMORY}, or free memory (redis-cli --bigkeys)"),
         ),
         Writes::CannotPersist => (
             "rejected: cannot persist to disk (MISCONF)".to_owned(),

@@ -154,7 +154,7 @@ fn invalid_value_names_setting_and_source() {
         redis-url=http://localhost redis-url-file=missing redis-password-file=missing \
         redis-ca-file=missing redis-cert-file=missing redis-key-file=missing \
         redis-sentinel-password-file=missing redis-replica-acks=256 redis-connections=65 \
-        redis-assume-noeviction=perhaps \
+        redis-assume-noeviction=perhaps embedded-max-memory=64 \
         redis-calls-at-once=0 store-timeout=9ms ledger-url=redis://localhost \
         ledger-url-file=missing ledger-password-file=missing ledger-connections=501 \
         ledger-timeout=99ms max-retention=11y token-retention=25h max-response-body=65MiB \

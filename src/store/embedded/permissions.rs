@@ -1,0 +1,66 @@
+//! Keeps the data from users other than the directory's owner and group.
+//!
+//! The mode of the directory normally does that. But the root of a Kubernetes volume belongs to
+//! root and is open to others, and only its owner may change that, so the files in it are closed
+//! instead. The data cannot move to a subdirectory, because an earlier release would start empty.
+
+use std::env;
+use std::fs::{self, Metadata, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::geteuid;
+
+use super::aof::AOF_DIR;
+use super::restore::is_data_file;
+
+const OTHERS: u32 = 0o007;
+const OTHERS_WRITE: u32 = 0o002;
+
+/// If `dir`, a canonical path, is another user's and is open to others, closes its present and
+/// future data files.
+pub(super) fn protect(dir: &Path) {
+    if !fs::metadata(dir).is_ok_and(|dir| is_open(&dir) && !is_ours(&dir)) {
+        return;
+    }
+    // The server inherits the mask. It writes a rewritten AOF in `dir` before it moves it.
+    let previous = umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    umask(previous | Mode::S_IRWXO);
+    for (path, file) in open_data(dir) {
+        // A link may lead to a file that is not ours to change. `is_exposed` reports what is left.
+        if fs::canonicalize(&path).is_ok_and(|real| real == path) {
+            let _ = fs::set_permissions(path, Permissions::from_mode(file.mode() & !OTHERS));
+        }
+    }
+}
+
+/// Whether other users can read or replace the data in `dir`.
+pub(super) fn is_exposed(dir: &Path) -> bool {
+    let Some(found) = fs::metadata(dir).ok().filter(is_open) else {
+        return false;
+    };
+    // Some provisioners create volumes with mode 0777, but only the pod's containers mount them.
+    let is_in_pod = env::var_os("KUBERNETES_SERVICE_HOST").is_some();
+    let is_replaceable = found.mode() & OTHERS_WRITE != 0 && !is_in_pod;
+    is_ours(&found) || is_replaceable || !open_data(dir).is_empty()
+}
+
+fn is_open(file: &Metadata) -> bool {
+    file.mode() & OTHERS != 0
+}
+
+fn is_ours(file: &Metadata) -> bool {
+    file.uid() == geteuid().as_raw()
+}
+
+/// The AOF directory, and the AOFs and snapshots, that are open to others.
+fn open_data(dir: &Path) -> Vec<(PathBuf, Metadata)> {
+    let listings = [fs::read_dir(dir), fs::read_dir(dir.join(AOF_DIR))];
+    let entries = listings.into_iter().flatten().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_name() == AOF_DIR || is_data_file(&entry.file_name()))
+        .filter_map(|entry| Some((entry.path(), fs::metadata(entry.path()).ok()?)))
+        .filter(|(_, file)| is_open(file))
+        .collect()
+}
