@@ -1,21 +1,23 @@
 # Builds of the releases, and the parts of `make test-full` that compare this version with them.
 
-# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=7cf57a88
-RELEASES := 00f1899 8162bfa fe242b28 01565665 7cf57a88
+# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=cdc01e61
+RELEASES := 00f1899 8162bfa fe242b28 01565665 7cf57a88 cdc01e61
 released := $(RELEASES:%=target/released/%/claimlock)
-latest-source := target/released/7cf57a88/source
+latest-source := target/released/cdc01e61/source
 # The first release has no client fixtures.
 released-clients := $(patsubst %,target/released/%/clients-built,$(filter-out 00f1899,$(RELEASES)))
 # The releases that have the checkout services of tests/system/effects.
 step-releases := $(filter-out 00f1899 8162bfa fe242b28,$(RELEASES))
 released-checkouts := $(foreach file,clients-built claimlock-rust-checkout,$(step-releases:%=target/released/%/$(file)))
+# The releases whose tests get the application schema from a binary.
+schema-binaries := $(patsubst %,target/released/%/claimlock,$(filter-out 01565665 7cf57a88,$(step-releases)))
 
 test-upgrade: test-upgrade-servers test-upgrade-clients ## Check this version against each release.
 
 test-upgrade-servers: test-needs $(released) ## Run each released binary and this one on the same data.
 	RELEASES='$(RELEASES)' $(nextest) ignored-upgrade $(full)
 
-test-upgrade-clients: test-needs all-clients $(RELEASES:%=target/released/%/source) $(released-checkouts) ## Run each release's client tests against these clients, and its clients against this schema.
+test-upgrade-clients: test-needs all-clients $(RELEASES:%=target/released/%/source) $(released-checkouts) $(schema-binaries) ## Run each release's client tests against these clients, and its clients against this schema.
 	cargo test $(workspace) --no-run
 	for release in $(RELEASES); do for script in tests/compat/clients/$(TEST)*.sh; do \
 		$(on-debug-binary) $$script $(CURDIR)/target/released/$$release/source || exit; done; done

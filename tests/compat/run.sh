@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Runs a program of v2/ or later with the built clients in a directory, against the server at CLAIMLOCK_ENDPOINT.
 #
-#   tests/compat/run.sh 2|3|4|5 go|java|python|typescript|gateway|operator CLIENTS-DIRECTORY
+#   tests/compat/run.sh 2|3|4|5|6 go|java|python|typescript|gateway|operator CLIENTS-DIRECTORY
 #
 # The server must have the keys of that version's fixtures/clients.json.gz. With RECORD=1, the program creates them instead.
-# The clients' programs of v4/, and all of v5/, use the rows of fixtures/steps.json.gz in DATABASE_URL instead of keys.
+# The clients' programs of v4/, and all later ones, use the rows in DATABASE_URL instead of keys.
 # The gateway and the CLI are those of CLAIMLOCK_BIN.
 set -euo pipefail
 compat=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

@@ -1,6 +1,7 @@
 //! Compatibility with the data of earlier releases, through the states in `tests/compat/states.yaml`.
 
 mod compression;
+mod failover;
 mod fixtures;
 mod upgrade;
 
@@ -61,13 +62,17 @@ const V5: Release = Release {
     format: 5,
     commit: "7cf57a88",
 };
+const V6: Release = Release {
+    format: 6,
+    commit: "cdc01e61",
+};
 
 impl Release {
     /// The releases that `make` has built.
     fn selected() -> Vec<Self> {
         let commits = std::env::var_os("RELEASES").expect("RELEASES is set by make");
         let find = |commit| {
-            [V1, V2, V3, V4, V5]
+            [V1, V2, V3, V4, V5, V6]
                 .into_iter()
                 .find(|release| release.commit == commit)
         };
@@ -112,8 +117,8 @@ impl Variant {
     /// The groups of states in the fixtures. From version 3, they have only what earlier versions lack.
     fn recorded_groups(self) -> &'static [&'static str] {
         match (self.release, self.backend) {
-            (V4 | V5, Backend::Quorum) => &["v4 quorum locks"],
-            (V4 | V5, _) => &["v4 claims"],
+            (V4 | V5 | V6, Backend::Quorum) => &["v4 quorum locks"],
+            (V4 | V5 | V6, _) => &["v4 claims"],
             (V3, Backend::Quorum) => &["v3 quorum locks"],
             (V3, _) => &["v3 claims"],
             (_, Backend::Quorum) => &["locks"],
@@ -124,8 +129,8 @@ impl Variant {
     /// Every group of states that the release supports.
     fn groups(self) -> Vec<&'static str> {
         let release = match self.release {
-            // Version 5 added no state of a claim or lock.
-            V4 | V5 => V3,
+            // Versions 5 and 6 added no state of a claim or lock.
+            V4 | V5 | V6 => V3,
             V3 => V2,
             _ => return self.recorded_groups().to_vec(),
         };

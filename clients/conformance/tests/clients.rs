@@ -19,6 +19,10 @@ mod rust_v4;
 #[allow(deprecated, clippy::all, reason = "the program is never edited")]
 #[path = "../../../tests/compat/v5/rust_v5.rs"]
 mod rust_v5;
+#[rustfmt::skip]
+#[allow(deprecated, clippy::all, reason = "the program is never edited")]
+#[path = "../../../tests/compat/v6/rust_v6.rs"]
+mod rust_v6;
 
 #[path = "clients/election.rs"]
 mod election;
@@ -183,7 +187,15 @@ fn across_languages() -> Vec<Trial> {
             Ok(())
         }),
         Trial::test("languages::generated_stubs", || {
-            run(command(PYTHON, "../tests/system/docs").args(["-m", "pytest"]))
+            run(command(PYTHON, "../tests/system/docs").args([
+                "-m",
+                "pytest",
+                "-k",
+                "not realtime",
+            ]))
+        }),
+        Trial::test("languages::realtime_generated_stubs", || {
+            run(command(PYTHON, "../tests/system/docs").args(["-m", "pytest", "-k", "realtime"]))
         }),
         with_server("languages::share_http_keys", async move |server| {
             let services = programs(
@@ -311,7 +323,7 @@ fn released_programs() -> Vec<Trial> {
             rust_v3::run(&format!("http://{}", server.grpc())).await;
             Ok(())
         }),
-        with_server("compat::rust_v4_and_v5", rust_steps),
+        with_server("compat::rust_v4_to_v6", rust_steps),
         with_server("compat::python_v1", async move |server| {
             script(command(PYTHON, "python"), "python_v1.py", server)
         }),
@@ -323,7 +335,7 @@ fn released_programs() -> Vec<Trial> {
     ];
     let names = ["go", "java", "python", "typescript", "gateway"].into_iter();
     let programs = names.flat_map(|name| [(name, "2"), (name, "3")]);
-    // tests/system/effects/test_released_rows.py runs the other programs of v4/ and v5/.
+    // tests/system/effects/test_released_rows.py runs the other programs of v4/ and later.
     let others = [("operator", "3"), ("gateway", "4"), ("operator", "4")];
     for (name, version) in programs.chain(others) {
         tests.push(with_server(
@@ -340,7 +352,7 @@ fn released_programs() -> Vec<Trial> {
     tests
 }
 
-/// Runs `rust_v4` and `rust_v5` on their release's application schema, and again after each upgrade.
+/// Runs `rust_v4` to `rust_v6` on their release's application schema, and again after each upgrade.
 async fn rust_steps(server: &Server) -> Result<(), Failed> {
     let mut postgres = command(
         &format!("{CLIENTS}/../tests/system/effects/postgres.sh"),
@@ -361,15 +373,19 @@ async fn rust_steps(server: &Server) -> Result<(), Failed> {
     let current = Command::new(sibling_binary("claimlock")?)
         .arg("schema")
         .output()?;
-    for (name, schema, has_functions) in [
-        ("v4", released("v4")?, false),
-        ("v5", released("v5")?, true),
-        ("current", current.stdout, true),
+    for (name, schema, schema_version) in [
+        ("v4", released("v4")?, 1),
+        ("v5", released("v5")?, 2),
+        ("v6", released("v6")?, 3),
+        ("current", current.stdout, u8::MAX),
     ] {
         db.batch_execute(&String::from_utf8(schema)?).await?;
         rust_v4::run(&endpoint, &mut db, name).await;
-        if has_functions {
+        if schema_version >= 2 {
             rust_v5::run(&endpoint, url.trim(), &format!("function on {name}")).await;
+        }
+        if schema_version >= 3 {
+            rust_v6::run(&endpoint, url.trim(), &format!("resend on {name}")).await;
         }
     }
     // This closes its standard input, which stops it.

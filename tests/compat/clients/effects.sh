@@ -13,7 +13,7 @@ CLAIMLOCK_BIN=$(realpath "$CLAIMLOCK_BIN")
 export RUST_CHECKOUT=${source%/*}/claimlock-rust-checkout
 pytest=("$root/clients/python/.venv/bin/python" -m pytest --quiet)
 
-# The release's tree, with today's schema.
+# The release's tree, with today's schema. Since 0.6.0, its tests get that from CLAIMLOCK_BIN instead of this file.
 copy=$root/target/compat-clients/effects
 rm -rf "$copy"
 mkdir -p "$copy/${schema%/*}"
@@ -21,8 +21,8 @@ cp -R "$source/tests" "$copy"
 "$CLAIMLOCK_BIN" schema >"$copy/$schema"
 ln -s "$source"/{clients,deploy,docs,scripts,target} "$copy"
 cd "$copy/$suite"
-# The released tests expect orders in sequence, but do not sort them.
-sed -i 's/SELECT id FROM orders WHERE key = %s/& ORDER BY id/' shop.py
+# Before 0.6.0, the tests expect orders in sequence, but do not sort them.
+sed -i 's/\(SELECT id FROM orders WHERE key = %s\)"/\1 ORDER BY id"/' shop.py
 mapfile -t exceptions < <(sed -n "s/^[^ #]*${release}[^ ]* /--deselect=/p" "$root/tests/compat/clients/effects.exceptions")
 PYTHONPATH=$source/clients/python/src "${pytest[@]}" --rootdir . "${exceptions[@]}"
 

@@ -11,8 +11,7 @@ tree=$root/target/compat-clients/go
 copy=$tree/clients/go
 rm -rf "$tree"
 mkdir -p "$copy"
-# The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{scripts,src,tests} "$tree"
+"$root/tests/compat/link-release.sh" "$source" "$tree"
 cp -R "$root/clients/go/." "$copy"
 [[ ! -d $released/docs ]] || cp -R --no-preserve=mode "$released/docs" "$copy"
 find "$copy" -name '*_test.go' -delete

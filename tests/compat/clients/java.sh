@@ -12,8 +12,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../../.."
 copy=target/compat-clients/java
 rm -rf "$copy"
 mkdir -p "$copy"
-# The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{scripts,src,tests} "$copy"
+tests/compat/link-release.sh "$source" "$copy"
 tar -c --exclude target --exclude src/test/java proto clients/java | tar -xC "$copy"
 # TestServer has moved from the tests into the client.
 (cd "$released" && tar -c --exclude TestServer.java ./*/src/test) | tar -xC "$copy/clients/java"

@@ -13,11 +13,10 @@ CLAIMLOCK_BIN=$(realpath "$CLAIMLOCK_BIN")
 copy=$root/target/compat-clients/python/$release
 rm -rf "$copy"
 mkdir -p "$copy/clients/python"
-cp -R --no-preserve=mode "$source"/{README.md,docs} "$copy"
+cp --no-preserve=mode "$source/README.md" "$copy"
 cp -R --no-preserve=mode "$source"/clients/python/{README.md,docs,pyproject.toml,tests} "$copy/clients/python"
 cp -R "$root/clients/python/src" "$copy/clients/python"
-# The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{scripts,src,tests} "$copy"
+"$root/tests/compat/link-release.sh" "$source" "$copy"
 
 # The tests use private modules that have since moved from _core into its subpackages. Each import gets its own statement
 # first. A path holds @ until the end, so that it is not rewritten again when a subpackage is named after a module.

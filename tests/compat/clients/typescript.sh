@@ -14,8 +14,7 @@ tree=$root/target/compat-clients/typescript
 copy=$tree/clients/typescript
 rm -rf "$tree"
 mkdir -p "$copy/dist"
-# The tests of steps start PostgreSQL with the release's application schema.
-ln -s "$source"/{scripts,src,tests} "$tree"
+"$root/tests/compat/link-release.sh" "$source" "$tree"
 cd "$copy"
 cp -R --no-preserve=mode "$released"/{test,docs,README.md,tsconfig.json} "$root/clients/typescript/package.json" .
 [[ ! -d test/effects ]] || install -D -m 644 {"$released",.}/conformance/transaction.ts

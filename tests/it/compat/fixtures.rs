@@ -3,7 +3,9 @@
 //! They are restored into servers whose clocks are set to the time of the snapshot, so they never expire.
 
 use super::{BACKENDS, Backend, RECORD_LOSS, ROOT, Release, Saved, Stores, Variant};
-use super::{V1, V2, V3, V4, V5, compression, read, start_redis, wait_for_queue, write};
+use super::{V1, V2, V3, V4, V5, V6, compression, failover};
+use super::{read, start_redis, wait_for_queue, write};
+use crate::support::client_ext::ClientExt as _;
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
 use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
@@ -42,9 +44,13 @@ struct Snapshot {
 }
 
 impl Variant {
-    /// Version 5 changed neither encryption nor the quorum.
+    /// Version 5 changed neither encryption nor the quorum, and version 6 changed only the ledger.
     fn has_fixture(&self) -> bool {
-        self.release != V5 || !(self.encrypted || self.backend == Backend::Quorum)
+        match self.release {
+            V5 => !self.encrypted && self.backend != Backend::Quorum,
+            V6 => !self.encrypted && self.backend == Backend::Ledger,
+            _ => true,
+        }
     }
 
     fn path(self, extension: &str) -> String {
@@ -125,15 +131,19 @@ async fn record() {
 }
 
 async fn record_states(variant: Variant) {
-    let postgres = Postgres::start().await;
+    let mut postgres = Postgres::start().await;
     let ledger_url = (variant.backend == Backend::Ledger).then(|| postgres.url("postgres"));
-    let stores = Stores::start(variant, ledger_url).await;
+    let mut stores = Stores::start(variant, ledger_url).await;
     let flags = match variant.release {
         V3 => compression::FLAGS,
         V4 | V5 => RECORD_LOSS,
         _ => &[],
     };
-    let server = stores.serve_with(&variant.release.binary(), flags).await;
+    let binary = variant.release.binary();
+    let server = match variant.release {
+        V6 => failover::promote_standby(&mut stores, &mut postgres, [&binary; 2], true).await,
+        _ => stores.serve_with(&binary, flags).await,
+    };
     let saved = write(&server, variant.recorded_groups()).await;
     if let Some(url) = &stores.ledger_url {
         let output = program("pg_dump").args(["--format=custom", url]).output();
@@ -308,6 +318,11 @@ async fn v5_is_readable() {
     read_everything(V5).await;
 }
 
+#[tokio::test]
+async fn v6_is_readable() {
+    read_everything(V6).await;
+}
+
 async fn read_everything(version: Release) {
     for variant in version.variants(BACKENDS).filter(Variant::has_fixture) {
         let restored = Restored::start(variant).await;
@@ -407,6 +422,16 @@ async fn v5_tombstone_outlasts_its_loss() {
         let listed = Shell::new(server.grpc).exits(0, "data-loss ls").await;
         assert_eq!(listed.stdout.contains(LOSS_ID), version == V4, "{listed:?}");
     }
+}
+
+#[tokio::test]
+async fn v6_possible_loss_is_reported_without_a_refusal() {
+    let restored = Restored::plain_ledger(V6).await;
+    restored.restore_keys(|_| true).await;
+    let server = restored.stores.serve_with(FILE, failover::FLAGS).await;
+    assert_eq!(failover::losses(&server).await, ["both"]);
+    let client = server.coordination().await;
+    client.retry(claim("new", "a")).await.claimed();
 }
 
 /// The restored ledger keeps its ID, because the database `postgres` has a fixed OID since PostgreSQL 15.

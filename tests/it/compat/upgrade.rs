@@ -1,7 +1,7 @@
 //! Upgrades from the released binaries, and servers of two versions on the same stores.
 
 use super::{ALL, BACKENDS, Backend, RECORD_LOSS, Release, Stores, V1, Variant};
-use super::{client, read, wait_for_queue, write};
+use super::{client, failover, read, wait_for_queue, write};
 use crate::support::BOUND;
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
 use crate::support::program::{FILE, Program};
@@ -125,6 +125,28 @@ async fn data_loss_records_are_shared() {
                     listed.stdout.is_empty().then_some(())
                 })
                 .await;
+            }
+        }
+    }
+}
+
+/// One version's marker shows the other whether Redis restarted during a failover of the ledger.
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn possible_losses_are_shared() {
+    for release in Release::selected().into_iter().filter(|r| r.format >= 6) {
+        let old = release.binary();
+        let variant = release.variants(&[Backend::Ledger]).next().unwrap();
+        for binaries in [[&old, FILE], [FILE, &old]] {
+            for (restarts, expected) in [(true, vec!["both"]), (false, vec![])] {
+                let mut postgres = Postgres::start().await;
+                let mut stores = Stores::start(variant, Some(postgres.url("postgres"))).await;
+                let finder =
+                    failover::promote_standby(&mut stores, &mut postgres, binaries, restarts).await;
+                let other = stores.serve_with(binaries[0], failover::FLAGS).await;
+                for server in [&finder, &other] {
+                    assert_eq!(failover::losses(server).await, expected, "{binaries:?}");
+                }
             }
         }
     }

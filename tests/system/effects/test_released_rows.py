@@ -9,14 +9,16 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from database import ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2
+from collector import Collector
+from database import ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3
 from shop import HTTP, SERVICES, SOURCE, WITH_RECEIPT, Shop
 from support import ROOT, until
 
 from claimlock.testing import find_binary, start_claimlock
 
 COMPAT = ROOT / "tests/compat"
-SINCE_SCHEMA_2 = [SCHEMA_2] if SCHEMA == SCHEMA_2 else [SCHEMA_2, SCHEMA]
+# By format version: the release's schema, and then today's if that differs.
+SCHEMAS = {5: [SCHEMA_2, SCHEMA], 6: [SCHEMA_3] if SCHEMA == SCHEMA_3 else [SCHEMA_3, SCHEMA]}
 TABLES = ["claimlock_effects", "claimlock_fences", "orders"]
 TABLES_2 = [*TABLES, "claimlock_resumables", "claimlock_audit"]
 # How the provider responds to the first attempt, which leaves a step in each state.
@@ -30,12 +32,32 @@ FUNCTION_STATES = {
     "allowed": ("mailing", 504),
     "mailed": ("mailed", 504),
 }
+MONTH_MS, HOUR_MS = "2592000000", "3600000"
+# The resend window of a function's calls under schema 3, and the provider's failures in each of its requests.
+RESEND_STATES = {
+    "first": (MONTH_MS, [{"sending": 504}]),
+    "later": (MONTH_MS, [{"mailing": 504}]),
+    # The window starts with the second try, because the first had no effect.
+    "restarted": (MONTH_MS, [{"mailing": 412}, {"mailing": 504}]),
+    # The first try has charged, but its lookup lagged and the resend had no effect.
+    "resent": (MONTH_MS, [{"charged": 504}, {"find": 404, "sending": 412}]),
+    # A background resumer has also failed on the first of these, and was killed while it ran the second.
+    "postponed": (MONTH_MS, [{"recorded": 500}]),
+    "unreported": (MONTH_MS, [{"recorded": 500}]),
+    "expired": (HOUR_MS, [{"mailing": 504}]),
+    "unkeyed": (None, [{"mailing": 504}]),
+}
 # Dates the recording one day ago, so that its functions are due and have not been given up.
 MOVE_TIMES = """
 WITH shift AS (SELECT now() - interval '1 day' - max(at) AS d FROM claimlock_effects),
   steps AS (UPDATE claimlock_effects SET created_at = created_at + d, at = at + d FROM shift),
   changes AS (UPDATE claimlock_audit SET at = at + d FROM shift)
 UPDATE claimlock_resumables SET created_at = created_at + d, due_at = due_at + d, give_up_at = give_up_at + d FROM shift
+"""
+# The same for the columns of schema 3. It must run first.
+MOVE_WINDOWS = """
+WITH shift AS (SELECT now() - interval '1 day' - max(at) AS d FROM claimlock_effects)
+UPDATE claimlock_effects SET resend_from = resend_from + d, resend_until = resend_until + d FROM shift
 """
 
 
@@ -75,7 +97,9 @@ def restore(shop, version):
     for name, sent in (("charges", shop.provider.charges), ("mails", shop.provider.mails)):
         sent.clear()
         sent.update(fixture.get(name, {}))
-    if "claimlock_resumables" in fixture:
+    if version >= 6:
+        shop.db.execute(MOVE_WINDOWS)
+    if version >= 5:
         shop.db.execute(MOVE_TIMES)
 
 
@@ -110,27 +134,29 @@ def test_rows_are_continued(shop, language):
         run_released_program(shop, 4, language)
 
 
+def keys(*endings):
+    return [f"{writer}-{ending}" for writer in SERVICES for ending in endings]
+
+
+def assert_retry_finishes(shop, worker, key, **options):
+    reply = worker.retry(key, WITH_RECEIPT, **options)
+    assert (reply.status_code, reply.json()) == (201, shop.effects(key)), key
+    assert (shop.counts(key), len(shop.provider.mails[key])) == ((1, 1), 1), key
+
+
 def finish_functions(shop, worker):
-    def keys(*endings):
-        return [f"{writer}-{ending}" for writer in SERVICES for ending in endings]
-
-    def retry(key):
-        reply = worker.retry(key, WITH_RECEIPT, runs=1)
-        assert (reply.status_code, reply.json()) == (201, shop.effects(key)), key
-        assert (shop.counts(key), len(shop.provider.mails[key])) == ((1, 1), 1), key
-
     retried, resumed = (keys(*(f"{state}-{how}" for state in FUNCTION_STATES)) for how in ("retried", "resumed"))
     # The provider never received these charges, so only an operator can decide.
     stuck = keys("sending")
     assert shop.unfinished(*retried, *resumed) == {*retried, *resumed}
     for key in retried:
-        retry(key)
+        assert_retry_finishes(shop, worker, key, runs=1)
     assert worker.resume() == {"finished": len(resumed), "failed": len(stuck)}
     assert shop.unfinished(*retried, *resumed, *stuck) == set(stuck)
     assert {shop.counts(key) for key in stuck} == {(0, 0)}
     shop.provider.visits.clear()
     for key in resumed + keys("finished"):
-        retry(key)
+        assert_retry_finishes(shop, worker, key, runs=1)
     assert not shop.provider.visits, "a function with a result ran again"
 
 
@@ -138,7 +164,7 @@ def finish_functions(shop, worker):
 def test_functions_are_finished(shop, language):
     shop.db.execute(SCHEMA_2)
     worker = shop.start_worker(language)
-    for schema in SINCE_SCHEMA_2:
+    for schema in SCHEMAS[5]:
         restore(shop, 5)
         shop.db.execute(schema)
         shop.lose_redis()
@@ -146,8 +172,50 @@ def test_functions_are_finished(shop, language):
         run_released_program(shop, 5, language)
 
 
-def restore_deployments(shop, root):
-    for name, text in load(5, "init").items():
+def start_background_resumer(shop, language):
+    return shop.start_resumer(language, RESEND_WITHIN_MS=MONTH_MS, RESUME_DELAY_MS="50", STOP_TIMEOUT_MS="60000")
+
+
+def resend_calls(shop, worker, language):
+    resumed, stuck = keys("later", "restarted", "resent", "postponed", "unreported"), keys("expired", "unkeyed")
+    everything = [*resumed, *stuck, *keys("first")]
+    assert shop.unfinished(*everything) == set(everything)
+    resumer = start_background_resumer(shop, language)
+    until(lambda: shop.column("SELECT key FROM claimlock_unfinished WHERE due_at < now()"), lambda due: not due)
+    assert HTTP.post(resumer.url + "/stop").is_success
+    assert shop.unfinished(*everything) == {*stuck, *keys("first")}
+    assert {shop.counts(key) for key in keys("first")} == {(0, 0)}
+
+    for key in resumed + keys("first", "finished"):
+        assert_retry_finishes(shop, worker, key, runs=1)
+    for key in keys("bare"):
+        assert_retry_finishes(shop, worker, key)
+    for key in stuck:
+        assert (worker.post(key, WITH_RECEIPT, runs=1).status_code, shop.provider.mails[key]) == (409, []), key
+        assert shop.provider.visits.pop(key).count("inbox") == 2, (
+            "the resumer and the retry must both have looked it up"
+        )
+
+    traces = {row["step"]["key"]: row["step"]["traceparent"] for row in load(6, "steps")["claimlock_resumables"]}
+    query = "SELECT traceparent FROM claimlock_effects WHERE key = %s AND name = 'resumable:checkout'"
+    for key in resumed:
+        assert shop.column(query, key) == [traces[key]], key
+
+
+@pytest.mark.parametrize("language", SERVICES)
+def test_calls_are_resent_only_within_their_window(shop, language):
+    shop.db.execute(SCHEMA_3)
+    worker = shop.start_worker(language, RESEND_WITHIN_MS=MONTH_MS)
+    for schema in SCHEMAS[6]:
+        restore(shop, 6)
+        shop.db.execute(schema)
+        shop.lose_redis()
+        resend_calls(shop, worker, language)
+        run_released_program(shop, 6, language)
+
+
+def restore_deployments(shop, version, root):
+    for name, text in load(version, "init").items():
         text = text.replace("recorded_database", shop.db.info.dbname).replace("port=1&", f"port={shop.db.info.port}&")
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).touch(0o600)
@@ -161,14 +229,15 @@ def restore_deployments(shop, root):
 
 # The suite is selected by language.
 @pytest.mark.parametrize("language", ["python"])
-def test_init_directory_still_works(shop, tmp_path, language):
-    restore_deployments(shop, tmp_path)
+@pytest.mark.parametrize("version", SCHEMAS)
+def test_init_directory_still_works(shop, tmp_path, language, version):
+    restore_deployments(shop, version, tmp_path)
     hosts = tmp_path / "hosts"
     run("psql", "--no-psqlrc", shop.database_url, "--file", hosts / "database.sql")
     run("redis-cli", "-s", shop.redis_url.removeprefix("unix://"), "CONFIG", "SET", "appendonly", "yes")
     checked = f'claimlock_steps_check_ok{{database="{shop.db.info.dbname}"}} 1'
-    for schema in SINCE_SCHEMA_2:
-        restore(shop, 5)
+    for schema in SCHEMAS[version]:
+        restore(shop, version)
         shop.db.execute(schema)
         with start_claimlock(flags=["--config", str(hosts / "server/claimlock.toml"), "--drain-delay=0s"]) as server:
             until(lambda: HTTP.get(f"http://{server.http_addr}/metrics").text, lambda text: checked in text)
@@ -176,8 +245,8 @@ def test_init_directory_still_works(shop, tmp_path, language):
             lines = (hosts / "application/claimlock.env").read_text().replace("/srv", str(tmp_path)).splitlines()
             worker = shop.start_worker(language, **dict(line.split("=") for line in lines) | endpoint)
             assert worker.retry(uuid4().hex, runs=1).status_code == 201
-            config = hosts / "operator/claimlock.toml"
-            run(COMPAT / "run.sh", "5", "operator", SOURCE / "clients", CLAIMLOCK_CONFIG=config, **endpoint)
+            operator = {"CLAIMLOCK_CONFIG": hosts / "operator/claimlock.toml", "DATABASE_URL": shop.database_url}
+            run(COMPAT / "run.sh", str(version), "operator", SOURCE / "clients", **operator, **endpoint)
 
 
 def records(commit):
@@ -236,10 +305,56 @@ def test_record_functions(shop):
     save(5, "steps", dump(shop, TABLES_2))
 
 
-@records("7cf57a88")
-def test_record_init(tmp_path):
+def interrupt_functions(shop, workers, language):
+    for state, (window, requests) in RESEND_STATES.items():
+        key = f"{language}-{state}"
+        for faults in requests:
+            for point, status in faults.items():
+                shop.provider.fail(key, point, status)
+            assert workers[window].post(key, WITH_RECEIPT, runs=1).status_code == 409
+            shop.lose_redis()
+
+    postponed, unreported = f"{language}-postponed", f"{language}-unreported"
+    shop.provider.fail(postponed, "committed", 500)
+    hold = shop.provider.hold(unreported, "committed")
+    shop.make_due(postponed, unreported)
+    resumer = start_background_resumer(shop, language)
+    is_reported = "SELECT tries > 0 AND step->'is_unreported' IS NULL FROM claimlock_resumables WHERE step->>'key' = %s"
+    until(lambda: hold.reached.is_set() and shop.column(is_reported, postponed) == [True])
+    resumer.kill()
+    hold.release(500)
+
+
+@records("cdc01e61")
+def test_record_resends(shop):
+    shop.db.execute(SCHEMA_3)
+    collector = shop.enter_context(Collector())
+    for language in SERVICES:
+        tracing = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": collector.grpc_url if language == "rust" else collector.http_url,
+            "NODE_OPTIONS": f"--import={SOURCE}/clients/typescript/dist/conformance/tracing.js",
+        }
+        workers = {each: shop.start_worker(language, RESEND_WITHIN_MS=each, **tracing) for each in (MONTH_MS, HOUR_MS)}
+        workers[None] = shop.start_worker(language, **tracing)
+        for worker in workers.values():
+            assert_retry_finishes(shop, worker, f"{language}-finished", runs=1)
+        shop.provider.fail(f"{language}-bare", "sending", 504)
+        assert workers[MONTH_MS].post(f"{language}-bare", WITH_RECEIPT).status_code == 409
+        interrupt_functions(shop, workers, language)
+        for worker in workers.values():
+            worker.kill()
+    save(6, "steps", dump(shop, TABLES_2))
+    # The programs store nothing for later. This shows that they work with their own release.
+    for language in SERVICES:
+        run_released_program(shop, 6, language)
+
+
+@pytest.mark.parametrize(
+    "version", [pytest.param(5, marks=records("7cf57a88")), pytest.param(6, marks=records("cdc01e61"))]
+)
+def test_record_init(tmp_path, version):
     database = "--steps-database-url=postgres://postgres@127.0.0.1:1/recorded_database"
     for name, flag in (("hosts", "--host=127.0.0.1"), ("helm", "--kubernetes=shop")):
         run(find_binary(), "init", tmp_path / name, flag, database, "--redis-url=redis://127.0.0.1:1")
     files = {str(path.relative_to(tmp_path)): path for path in sorted(tmp_path.rglob("*")) if path.is_file()}
-    save(5, "init", {name: path.read_text().replace(str(tmp_path), "/srv") for name, path in files.items()})
+    save(version, "init", {name: path.read_text().replace(str(tmp_path), "/srv") for name, path in files.items()})
