@@ -1968,9 +1968,11 @@ type LockAcquired struct {
 	// Higher than that of every earlier acquisition of this resource, and below 2^53. With EXCLUSIVE,
 	// pass it to the protected resource, which should reject tokens lower than the highest it has
 	// seen.
-	FencingToken int64                `protobuf:"varint,2,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
-	LeaseLeft    *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_left,json=leaseLeft,proto3" json:"lease_left,omitempty"`
-	// The time spent in the queue.
+	FencingToken int64 `protobuf:"varint,2,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
+	// Count it from when the request was sent, plus waited.
+	LeaseLeft *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_left,json=leaseLeft,proto3" json:"lease_left,omitempty"`
+	// The time that this request spent in the queue. It excludes earlier attempts with the same
+	// token, including those that gRPC retried by itself.
 	Waited *durationpb.Duration `protobuf:"bytes,4,opt,name=waited,proto3" json:"waited,omitempty"`
 	// True if this token already held the lock, as on a retry.
 	AlreadyHeld bool `protobuf:"varint,5,opt,name=already_held,json=alreadyHeld,proto3" json:"already_held,omitempty"`

@@ -28,7 +28,8 @@ if _version_not_supported:
 class CoordinationServiceStub:
     """CoordinationService provides idempotency keys (claims) and distributed locks.
 
-    These rules apply to every RPC:
+    Create channels with the gRPC service config in service_config.json, beside this file, and give
+    every unary call a deadline. These rules apply to every RPC:
 
     * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
     outcome as a grant.
@@ -42,7 +43,9 @@ class CoordinationServiceStub:
     spent token gets the outcome lost or replay for the server's token retention (default 10
     minutes), or until 100 more grants of the resource or 16 of the key.
     * A delayed or retried request never shortens a lease.
-    * Remaining times are durations on the server's clock. Count them from when the request was sent.
+    * Remaining times are durations on the server's clock. Count them from when the request was sent,
+    plus LockAcquired.waited. If that leaves little of a lease, as it can after a retry or a Claim
+    that waited, renew the lease before starting the work.
     * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
     request is INVALID_ARGUMENT.
     * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
@@ -110,7 +113,8 @@ class CoordinationServiceStub:
 class CoordinationServiceServicer:
     """CoordinationService provides idempotency keys (claims) and distributed locks.
 
-    These rules apply to every RPC:
+    Create channels with the gRPC service config in service_config.json, beside this file, and give
+    every unary call a deadline. These rules apply to every RPC:
 
     * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
     outcome as a grant.
@@ -124,7 +128,9 @@ class CoordinationServiceServicer:
     spent token gets the outcome lost or replay for the server's token retention (default 10
     minutes), or until 100 more grants of the resource or 16 of the key.
     * A delayed or retried request never shortens a lease.
-    * Remaining times are durations on the server's clock. Count them from when the request was sent.
+    * Remaining times are durations on the server's clock. Count them from when the request was sent,
+    plus LockAcquired.waited. If that leaves little of a lease, as it can after a retry or a Claim
+    that waited, renew the lease before starting the work.
     * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
     request is INVALID_ARGUMENT.
     * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
@@ -269,7 +275,8 @@ def add_CoordinationServiceServicer_to_server(servicer, server):
 class CoordinationService:
     """CoordinationService provides idempotency keys (claims) and distributed locks.
 
-    These rules apply to every RPC:
+    Create channels with the gRPC service config in service_config.json, beside this file, and give
+    every unary call a deadline. These rules apply to every RPC:
 
     * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
     outcome as a grant.
@@ -283,7 +290,9 @@ class CoordinationService:
     spent token gets the outcome lost or replay for the server's token retention (default 10
     minutes), or until 100 more grants of the resource or 16 of the key.
     * A delayed or retried request never shortens a lease.
-    * Remaining times are durations on the server's clock. Count them from when the request was sent.
+    * Remaining times are durations on the server's clock. Count them from when the request was sent,
+    plus LockAcquired.waited. If that leaves little of a lease, as it can after a retry or a Claim
+    that waited, renew the lease before starting the work.
     * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
     request is INVALID_ARGUMENT.
     * Future restrictions on a grant will be added as new RPCs, never as request fields, because an

@@ -895,12 +895,15 @@ export type LockAcquired = Message<"claimlock.v1.LockAcquired"> & {
   fencingToken: bigint;
 
   /**
+   * Count it from when the request was sent, plus waited.
+   *
    * @generated from field: google.protobuf.Duration lease_left = 3;
    */
   leaseLeft?: Duration | undefined;
 
   /**
-   * The time spent in the queue.
+   * The time that this request spent in the queue. It excludes earlier attempts with the same
+   * token, including those that gRPC retried by itself.
    *
    * @generated from field: google.protobuf.Duration waited = 4;
    */
@@ -1860,7 +1863,8 @@ export const LossReasonSchema: GenEnum<LossReason> = /*@__PURE__*/
 /**
  * CoordinationService provides idempotency keys (claims) and distributed locks.
  *
- * These rules apply to every RPC:
+ * Create channels with the gRPC service config in service_config.json, beside this file, and give
+ * every unary call a deadline. These rules apply to every RPC:
  *
  * * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
  *   outcome as a grant.
@@ -1874,7 +1878,9 @@ export const LossReasonSchema: GenEnum<LossReason> = /*@__PURE__*/
  *   spent token gets the outcome lost or replay for the server's token retention (default 10
  *   minutes), or until 100 more grants of the resource or 16 of the key.
  * * A delayed or retried request never shortens a lease.
- * * Remaining times are durations on the server's clock. Count them from when the request was sent.
+ * * Remaining times are durations on the server's clock. Count them from when the request was sent,
+ *   plus LockAcquired.waited. If that leaves little of a lease, as it can after a retry or a Claim
+ *   that waited, renew the lease before starting the work.
  * * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
  *   request is INVALID_ARGUMENT.
  * * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
