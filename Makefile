@@ -34,7 +34,7 @@ service-tests := kind(lib) | (binary(it) $(foreach name,$(left-for-rest),- test(
 service-tools := build redis-server postgresql pgbouncer faketime openssl curl jq ps
 test-tools := $(service-tools) promtool prometheus cargo-nextest
 # If one of these cannot be installed, `test-rest` puts it in MISSING_TOOLS and skips what needs it.
-optional-tools := node python go java valkey sqlfluff actionlint grpcurl plpgsql-check
+optional-tools := node python go java valkey sqlfluff actionlint rubocop grpcurl ruby-grpc plpgsql-check
 export MISSING_TOOLS :=
 skipped-without-node := the TypeScript client, the cross-language and history tests, and the proto and Go lint
 skipped-without-python := the Python client, the cross-language and checkout tests, the released gateway and CLI programs, and the checks written in Python
@@ -43,7 +43,9 @@ skipped-without-java := the Java client and the cross-language tests
 skipped-without-valkey := the smoke tests on Valkey
 skipped-without-sqlfluff := the SQL lint
 skipped-without-actionlint := the workflow lint
-skipped-without-grpcurl := the tutorial for generated stubs
+skipped-without-rubocop := the Ruby lint
+skipped-without-grpcurl := the tutorial and examples for generated stubs
+skipped-without-ruby-grpc := $(skipped-without-grpcurl)
 skipped-without-plpgsql-check := the check of the SQL function bodies
 # $(call with,TOOLS,TEXT) is TEXT, unless one of the tools is missing.
 with = $(if $(filter $(1),$(MISSING_TOOLS)),,$(2))
@@ -54,7 +56,7 @@ tests-of-python := python|fastapi|django|flask|wsgi|gateway_v|operator
 tests-of-go := go
 tests-of-java := java|spring
 tests-of-rust := rust|axum|gateway::
-skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))$(if $(filter grpcurl,$(MISSING_TOOLS)), | test(generated_stubs))$(if $(filter plpgsql-check,$(MISSING_TOOLS)), | test(function_bodies))
+skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))$(if $(filter grpcurl ruby-grpc,$(MISSING_TOOLS)), | test(generated_stubs))$(if $(filter plpgsql-check,$(MISSING_TOOLS)), | test(function_bodies))
 
 .DEFAULT_GOAL := help
 # One step at a time, because nextest owns the concurrency budget. Only `test-rest` runs some steps in parallel.
@@ -159,7 +161,7 @@ test-needs:
 	@$(needs) $(test-tools)
 
 other-needs:
-	@$(needs) grpcurl plpgsql-check
+	@$(needs) grpcurl ruby-grpc plpgsql-check
 
 clients: $(call with,node,typescript-client) $(call with,python,python-client) ## Set up the TypeScript and Python clients.
 
@@ -181,6 +183,7 @@ go-client:
 go-stubs: typescript-client
 	@$(needs) go
 	cd tests/robustness && CGO_ENABLED=0 $(CURDIR)/$(buf) generate
+	cd examples/generated-stubs && CGO_ENABLED=0 $(CURDIR)/$(buf) generate --template $(CURDIR)/tests/robustness/buf.gen.yaml
 
 generate: ##! Regenerate the clients' stubs, the root package.json, the reference pages and the OpenAPI description.
 	@$(needs) build node python go

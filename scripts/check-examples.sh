@@ -20,8 +20,8 @@ fi
 export CLAIMLOCK_BIN=${CLAIMLOCK_BIN:-$PWD/target/debug/claimlock}
 PYTHON=$python examples/run-all.sh "$@"
 
-# The tutorial of generated-stubs, with the install lines that CI leaves out. One of them needs Go.
+# The tutorial of generated-stubs, with the install lines that CI leaves out.
 if [[ $# -eq 0 ]]; then
-    scripts/install-needs.sh go
+    scripts/install-needs.sh go ruby-grpc
     INSTALL=1 "$python" -m pytest --quiet tests/system/docs -k 'tutorial or install'
 fi

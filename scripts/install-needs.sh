@@ -7,7 +7,7 @@
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
 #   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal, grpcurl,
-#   plpgsql-check, ssh, ruby-grpc
+#   plpgsql-check, ssh, ruby-grpc, nodes, rubocop
 # It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
 # An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
 #
@@ -221,6 +221,21 @@ setup_kubernetes() {
         fail "cannot install Kubernetes 1.34 and Helm 4: install micromamba, or link them into $TOOLS_DIR/kubernetes/bin"
 }
 
+# A whole cluster, for tests/system/nodes.
+need_nodes() {
+    local program
+    for program in containerd containerd-shim-runc-v2 ctr; do have $program || take_out containerd usr/bin/$program; done
+    [[ -x /usr/lib/cni/bridge ]] || packages+=(containernetworking-plugins)
+    have iptables || packages+=(iptables)
+    have runc || packages+=(runc)
+}
+
+setup_nodes() {
+    [[ -x $TOOLS_DIR/nodes/bin/kubelet ]] && return
+    from_conda nodes kubernetes-{server,node,client}=1.34 kubernetes-helm=4 etcd coredns ||
+        fail "cannot install Kubernetes 1.34, Helm 4, etcd and CoreDNS: install micromamba, or copy them into $TOOLS_DIR/nodes/bin"
+}
+
 setup_docker-compose() {
     have docker-compose && return
     from_conda docker-compose docker-compose || fail "cannot install docker-compose: install micromamba, or put it on PATH"
@@ -398,6 +413,8 @@ setup_cargo-semver-checks() {
 }
 
 need_shellcheck() { have shellcheck || packages+=(shellcheck); }
+
+need_rubocop() { have rubocop || packages+=(rubocop); }
 
 need_luacheck() { have luacheck || packages+=(lua-check); }
 

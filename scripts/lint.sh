@@ -29,6 +29,7 @@ case ${1:-scripts} in
         unless_missing '\.sh$|^\.ci/run$|^deploy/debian/(pre|post)' shellcheck
         unless_missing '^\.github/workflows/' actionlint
         unless_missing '\.lua$' luacheck --quiet
+        unless_missing '\.rb$' rubocop --format quiet
         unless_missing '\.sql$' sqlfluff lint
         ;;
     python)

@@ -1,6 +1,5 @@
 """Calls Claimlock through generated stubs only. docs/getting-started/generated-stubs.md generates them."""
 
-import itertools
 import os
 import random
 import secrets
@@ -10,40 +9,48 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import grpc
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from claimlock.v1 import coordination_pb2 as pb
 from claimlock.v1.coordination_pb2_grpc import CoordinationServiceStub as Stub
 
-CLAIM_LEASE = timedelta(minutes=2)  # Not renewed, so it must cover the work and the retries.
-LOCK_LEASE = timedelta(seconds=6)  # Short for the demonstration; the default is 30 s.
-PAGE_SECONDS = 2  # One step of the work, which must be much shorter than the lease.
+OPTIONS: list[tuple[str, str | int]] = [
+    ("grpc.service_config", Path(__file__).with_name("service_config.json").read_text()),
+    ("grpc.keepalive_time_ms", 2000),
+    ("grpc.keepalive_timeout_ms", 2500),
+    ("grpc.http2.ping_timeout_ms", 2500),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.min_reconnect_backoff_ms", 2000),  # Despite its name, this is the connect timeout.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1000),
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),
+]
+LEASE = int(os.environ.get("LEASE", "30"))  # The lock's. All durations are in seconds.
+TIMEOUT = 2  # For one attempt, so that several fit into a lease.
 RETRYABLE = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "CANCELLED", "INTERNAL", "UNKNOWN"}
-METADATA = [("traceparent", os.environ.get("TRACEPARENT") or f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01")]
+METADATA = [("traceparent", os.environ["TRACEPARENT"])] if os.environ.get("TRACEPARENT") else []
+RESUMABLE = [*METADATA, ("claimlock-resumable", "true")]  # The server ends a long call before a proxy would.
 
 
 class NotHeld(Exception):
     """The claim or lock was not granted, or was lost."""
 
 
-class Declined(Exception):
-    """The work failed, and certainly had no effect."""
-
-
-def call(rpc: Callable[..., Any], request: object) -> tuple[Any, float]:
-    """Retries the same request, and so the same token. Returns the response and when its attempt was sent."""
-    give_up, backoff = time.monotonic() + 30, 0.1
+def call(rpc: Callable[..., Any], request: object, within: float = 30, waits: bool = False) -> tuple[Any, float]:
+    """Retries the same request, and so the same token. Returns the response and when its request was sent."""
+    give_up = time.monotonic() + within
     while True:
         sent = time.monotonic()
+        timeout, metadata = (give_up - sent, RESUMABLE) if waits else (TIMEOUT, METADATA)
         try:
-            return rpc(request, timeout=2, metadata=METADATA), sent
+            return rpc(request, timeout=timeout, metadata=metadata), sent
         except grpc.RpcError as error:
             trailers: Any = error.trailing_metadata() or ()
             pushback = int(dict(trailers).get("grpc-retry-pushback-ms", 0)) / 1000  # Negative: do not retry.
-            delay, backoff = max(pushback, random.uniform(backoff / 2, backoff)), min(2 * backoff, 2)
+            delay = max(pushback, random.uniform(0.1, 0.3))
             if error.code().name not in RETRYABLE or pushback < 0 or time.monotonic() + delay > give_up:
                 raise
             time.sleep(delay)
@@ -58,128 +65,115 @@ def require(response: Any, outcome: str) -> Any:
 
 def once(stub: Stub, key: str, body: bytes, work: Callable[[], bytes]) -> bytes:
     """Runs the work and stores its result, or returns the result of an earlier run."""
-    token = secrets.token_hex(16)
+    claim: dict[str, Any] = {"key": key, "claim_token": secrets.token_hex(16)}
+    lease = timedelta(minutes=2)  # Not renewed, so it must cover the work and the retries.
     policy = pb.LEASE_OVER_POLICY_MARK_UNCERTAIN  # After a crash, block the key instead of repeating the work.
-    request = pb.ClaimRequest(key=key, claim_token=token, body=body, lease=CLAIM_LEASE, on_lease_over=policy)
-
-    def abandon(effect: pb.AbandonEffect) -> None:
-        with suppress(grpc.RpcError):
-            call(stub.Abandon, pb.AbandonRequest(key=key, claim_token=token, effect=effect))
-
+    effect = pb.ABANDON_EFFECT_NONE
     try:
-        response, _ = call(stub.Claim, request)
-    except BaseException:
-        abandon(pb.ABANDON_EFFECT_NONE)  # The key may have been granted, and every response lost.
-        raise
-    if response.replay.HasField("response"):
-        return bytes(response.replay.response.body)
-    receipt = require(response, "claimed").receipt  # Lets Complete succeed even if Redis loses the claim.
-    try:
+        response, _ = call(stub.Claim, pb.ClaimRequest(**claim, body=body, lease=lease, on_lease_over=policy))
+        if response.replay.HasField("response"):
+            return bytes(response.replay.response.body)
+        receipt = require(response, "claimed").receipt  # Lets Complete succeed even if Redis loses the claim.
+        effect = pb.ABANDON_EFFECT_UNKNOWN
         result = pb.StoredResponse(body=work())
-    except BaseException as error:
-        abandon(pb.ABANDON_EFFECT_NONE if isinstance(error, Declined) else pb.ABANDON_EFFECT_UNKNOWN)
+    except BaseException:  # Also if Claim failed: the key may have been granted, and every response lost.
+        with suppress(grpc.RpcError):
+            call(stub.Abandon, pb.AbandonRequest(**claim, effect=effect))
         raise
-    response, _ = call(stub.Complete, pb.CompleteRequest(key=key, claim_token=token, receipt=receipt, response=result))
+    response, _ = call(stub.Complete, pb.CompleteRequest(**claim, receipt=receipt, response=result), within=600)
     require(response, "completed")
     return result.body
 
 
-class Lease:
-    """Tracks a lock's expiry on the local clock, so that work stops even if the server is unreachable."""
+class Lock:
+    """Tracks a lease on the local clock, so that work stops even if the server is unreachable."""
 
-    def __init__(self, sent: float, acquired: pb.LockAcquired) -> None:
-        self.fencing_token, self.expiry = acquired.fencing_token, 0.0
-        self.ended, self.reason = threading.Event(), "the lease was not renewed in time"
-        self.extend(sent, acquired)
+    def __init__(self, stub: Stub, resource: str) -> None:
+        self.stub, self.ended, self.loss = stub, threading.Event(), ""
+        self.name: dict[str, Any] = {"resource": resource, "lock_token": secrets.token_hex(16)}
+        self.fencing_token, self.expiry = 0, 0.0
 
-    def extend(self, sent: float, grant: pb.LockAcquired | pb.Renewed) -> None:
-        # Count from the request, because the response may have been delayed.
-        self.expiry = max(self.expiry, sent + grant.lease_left.ToTimedelta().total_seconds())
+    @contextmanager
+    def hold(self, wait: float) -> Iterator[None]:
+        """Waits for the lock, and holds it during a block."""
+        request = pb.AcquireLockRequest(**self.name, lease=timedelta(seconds=LEASE), wait=timedelta(seconds=wait))
+        try:
+            response, sent = call(self.stub.AcquireLock, request, within=wait + TIMEOUT, waits=True)
+            acquired = require(response, "acquired")
+            self.extend(sent + acquired.waited.ToTimedelta().total_seconds(), acquired)
+            self.check()  # `waited` omits the attempts that gRPC retried, so little may seem to be left.
+            yield
+            self.renew()  # Proves that the lock was held to the end.
+        finally:
+            self.ended.set()
+            # A failed AcquireLock may have been granted too. Releasing an expired lock would end its `lock_delay`.
+            if not self.fencing_token or time.monotonic() < self.expiry:
+                with suppress(grpc.RpcError):
+                    call(self.stub.ReleaseLock, pb.ReleaseLockRequest(**self.name))
 
-    def is_held(self, seconds: float = 0) -> bool:
-        return not self.ended.is_set() and time.monotonic() + seconds < self.expiry
+    def extend(self, start: float, grant: pb.LockAcquired | pb.Renewed) -> None:
+        self.fencing_token = grant.fencing_token
+        self.expiry = max(self.expiry, start + grant.lease_left.ToTimedelta().total_seconds())
 
-    def check(self, seconds: float) -> None:
-        """Raises unless the lease outlasts a step of this length, because nothing interrupts a step."""
-        if not self.is_held(seconds):
-            raise NotHeld(f"lost the lock: {self.reason}")
+    def renew(self) -> None:
+        try:
+            response, sent = call(self.stub.RenewLock, pb.RenewLockRequest(**self.name))
+        except grpc.RpcError as error:
+            raise NotHeld(f"lost the lock: cannot renew it: {error.details()}") from error
+        if response.HasField("lost"):
+            raise NotHeld(f"lost the lock: {response.lost.detail}")
+        self.extend(sent, require(response, "renewed"))
 
+    def check(self) -> None:
+        """Call this before each step. It returns only with half of the lease left, so a step may take that long."""
+        if self.loss:
+            raise NotHeld(self.loss)
+        while self.expiry - time.monotonic() < LEASE / 2:
+            self.renew()
 
-def keep_alive(stub: Stub, lock: pb.LockRef, lease: Lease) -> None:
-    """Renews the lease until it ends, and reopens the stream if that breaks or the server is draining."""
-    sent: dict[int, float] = {}
-    request_ids = itertools.count(1)
+    def keep_alive(self) -> None:
+        """Renews over a stream until the lock ends. If the stream stops responding, `check` renews instead."""
 
-    def renewals() -> Iterator[pb.KeepAliveRequest]:
-        while lease.is_held():
-            request_id = next(request_ids)
-            sent[request_id] = time.monotonic()
-            yield pb.KeepAliveRequest(request_id=request_id, lease_ref=pb.LeaseRef(lock=lock))
-            lease.ended.wait(LOCK_LEASE.total_seconds() / 3)
+        def requests() -> Iterator[pb.KeepAliveRequest]:
+            while not self.ended.is_set():
+                # The response repeats the ID, so the ID can be the time of sending.
+                yield pb.KeepAliveRequest(request_id=time.monotonic_ns(), lease_ref={"lock": self.name})
+                self.ended.wait(LEASE / 3)
 
-    while lease.is_held():
-        stream = stub.KeepAlive(renewals(), metadata=METADATA)
-        with suppress(grpc.RpcError):
-            for response in stream:
-                if response.HasField("renewed"):
-                    lease.extend(sent.pop(response.request_id), response.renewed)
-                elif response.HasField("lost"):
-                    lease.reason = response.lost.detail
-                    lease.ended.set()
-                elif response.HasField("draining"):
-                    stream.cancel()
-        lease.ended.wait(random.uniform(0.1, 0.3))
-
-
-@contextmanager
-def locked(stub: Stub, resource: str) -> Iterator[Lease]:
-    """Holds a lock during a block, which must call `check` before each step."""
-    token = secrets.token_hex(16)
-    request = pb.AcquireLockRequest(resource=resource, lock_token=token, lease=LOCK_LEASE)
-    response, sent = call(stub.AcquireLock, request)
-    lease = Lease(sent, require(response, "acquired"))
-    try:
-        # RenewLock renews once. KeepAlive does not need this call, which is here to show both ways.
-        response, sent = call(stub.RenewLock, pb.RenewLockRequest(resource=resource, lock_token=token))
-        lease.extend(sent, require(response, "renewed"))
-        lock = pb.LockRef(resource=resource, lock_token=token)
-        threading.Thread(target=keep_alive, args=(stub, lock, lease), daemon=True).start()
-        yield lease
-    finally:
-        was_held = lease.is_held()
-        lease.ended.set()
-        if was_held:
-            response, _ = call(stub.ReleaseLock, pb.ReleaseLockRequest(resource=resource, lock_token=token))
-    if not was_held:
-        raise NotHeld(f"lost the lock: {lease.reason}")
-    require(response, "released")
+        while not self.ended.wait(random.uniform(0.1, 0.3)):  # Leases outlive a stream that breaks or is draining.
+            with suppress(grpc.RpcError):
+                for response in self.stub.KeepAlive(requests(), metadata=RESUMABLE):
+                    if response.HasField("renewed"):
+                        self.extend(response.request_id / 1e9, response.renewed)
+                    elif response.HasField("lost"):
+                        self.loss = f"lost the lock: {response.lost.detail}"
+                        self.ended.set()
 
 
-def charge(card: str) -> bytes:
-    print("charging the", card)
-    if card == "expired card":
-        raise Declined
-    return b"ch_1"
+def charge() -> bytes:
+    print("charging a card")
+    return b"paid"
 
 
 def main() -> None:
-    address = os.environ.get("CLAIMLOCK_ENDPOINT", "127.0.0.1:7420").removeprefix("http://")
-    with grpc.insecure_channel(address) as channel:
-        health: Any = health_pb2_grpc.HealthStub(channel)
-        if health.Check(health_pb2.HealthCheckRequest(), timeout=10).status != health_pb2.HealthCheckResponse.SERVING:
-            sys.exit(f"{address} is not ready")
+    target = os.environ.get("CLAIMLOCK_ENDPOINT", "127.0.0.1:7420").removeprefix("http://")
+    report, streams = os.environ.get("REPORT", "report"), os.environ.get("KEEP_ALIVE") == "1"
+    # The authority would default to the list of addresses, which HTTP/2 does not allow.
+    authority = [("grpc.default_authority", "claimlock")] if target.startswith(("ipv4:", "ipv6:")) else []
+    with grpc.insecure_channel(target, OPTIONS + authority) as channel:
         stub = Stub(channel)  # type: ignore[no-untyped-call]
-        try:
-            once(stub, "order-2001", b"4200 cents", lambda: charge("expired card"))
-        except Declined:
-            print("declined, so the key is free again")
-        for _ in range(2):
-            print("result:", once(stub, "order-2001", b"4200 cents", lambda: charge("valid card")).decode())
-        with locked(stub, "monthly-report") as lease:
-            for page in range(1, 5):
-                lease.check(PAGE_SECONDS)
-                print("writing page", page, "with fencing token", lease.fencing_token, flush=True)
-                time.sleep(PAGE_SECONDS)
+        lock = Lock(stub, report)
+        with lock.hold(wait=60):
+            print("acquired the lock with fencing token", lock.fencing_token, flush=True)
+            if streams:
+                threading.Thread(target=lock.keep_alive, daemon=True).start()
+            for page in range(1, int(os.environ.get("PAGES", "3")) + 1):
+                once(stub, f"{report}-order-{page}", b"4200 cents", charge)
+                if not streams:
+                    lock.renew()
+                lock.check()
+                print("writing page", page, flush=True)
+                time.sleep(0.5)
         print("released the lock")
 
 

@@ -1,6 +1,5 @@
 """A generated gRPC stub, without a Claimlock client, when its replica loses Redis."""
 
-import json
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -8,14 +7,13 @@ from pathlib import Path
 import grpc
 import pytest
 from servers import counter, start_proxy, start_replica
-from support import redis
+from support import ROOT, redis
 
 from claimlock.testing import Proxy
 from claimlock.v1.coordination_pb2 import AcquireLockRequest, RenewLockRequest
 from claimlock.v1.coordination_pb2_grpc import CoordinationServiceStub
 
-# As in docs/proxies.md.
-SERVICE_CONFIG = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": ""}}
+SERVICE_CONFIG = (ROOT / "proto/claimlock/v1/service_config.json").read_text()
 LEASE = 30
 LOCK = {"resource": "report", "lock_token": "generated-stub-token", "lease": {"seconds": LEASE}}
 
@@ -29,7 +27,7 @@ def test_a_stub_moves_to_the_healthy_replica_and_keeps_its_lock(balancer: str, t
         if balancer == "round_robin":
             target = "ipv4:" + ",".join(replica.grpc_addr for replica in replicas)
             # The authority would default to the address list, which HTTP/2 does not allow.
-            options = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "claimlock")]
+            options = [("grpc.service_config", SERVICE_CONFIG), ("grpc.default_authority", "claimlock")]
             channel = grpc.insecure_channel(target, options)
         else:
             channel = grpc.insecure_channel(stack.enter_context(start_proxy(balancer, replicas, tmp_path)))
