@@ -67,21 +67,23 @@ async fn markers_keep_their_keys() {
         let stores = Stores::start(variant, Some(database.url())).await;
         let mut old = stores.serve(&release.binary()).await;
         // Since 0.5.0, the ledger also names a random marker, which gets another name if it is lost.
-        let mut random = String::new();
+        // Since 0.6.0, Redis also has it without the digest in its low bits.
+        let mut random = Vec::new();
         if release.format >= 5 {
             let sql = database.connect().await;
-            random = eventually("the random marker", async || {
-                let query = "SELECT 'cl:m:' || cache_marker FROM claimlock.timeline";
+            let marker = eventually("the random marker", async || {
+                let query = "SELECT cache_marker FROM claimlock.timeline";
                 let row = sql.query_one(query, &[]).await.ok()?;
-                row.get::<_, Option<String>>(0)
+                row.get::<_, Option<i64>>(0)
             })
             .await;
+            random.extend([marker, marker & !i64::from(u32::MAX)].map(|id| format!("cl:m:{id}")));
         }
         // Since 0.4.0, a ledger has two fixed markers.
         let expected = if release.format >= 4 { 3 } else { 2 };
         let markers = eventually("all markers", async || {
             let mut keys = stores.redis.list("KEYS cl:m*").await;
-            keys.retain(|key| *key != random);
+            keys.retain(|key| !random.contains(key));
             (keys.len() == expected).then(|| keys.join(" "))
         })
         .await;
