@@ -5,6 +5,7 @@
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
 source=$(cd "$1" && pwd)
+release=$(basename "$(dirname "$source")")
 released=$source/clients/go
 [[ -d $released ]] || exit 0
 tree=$root/target/compat-clients/go
@@ -16,5 +17,5 @@ cp -R "$root/clients/go/." "$copy"
 [[ ! -d $released/docs ]] || cp -R --no-preserve=mode "$released/docs" "$copy"
 find "$copy" -name '*_test.go' -delete
 (cd "$released" && find . -name '*_test.go' -exec cp --parents --no-preserve=mode --target-directory "$copy" {} +)
-exceptions=$(sed '/^#/d; /^$/d' "$root/tests/compat/clients/go.exceptions" | paste -s -d '|')
+exceptions=$(sed "s/^$release //; /^#/d; /^$/d; / /d" "$root/tests/compat/clients/go.exceptions" | paste -s -d '|')
 CGO_ENABLED=0 go -C "$copy" test -count 1 -skip "$exceptions" "${@:2}" work

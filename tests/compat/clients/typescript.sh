@@ -7,6 +7,7 @@ set -euo pipefail
 shopt -s globstar nullglob
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
 source=$(cd "$1" && pwd)
+release=$(basename "$(dirname "$source")")
 released=$source/clients/typescript
 shift
 [[ -d $released ]] || exit 0
@@ -23,6 +24,7 @@ cp -R dist/src .
 ln -s "$root/clients/typescript/node_modules" .
 
 while IFS= read -r exception; do
+    exception=${exception#"$release "}
     case $exception in
         'file '*) rm -rf "test/${exception#* }" ;;
         'test '*) sed -i "s/(\"${exception#* }/.skip&/" test/**/*.ts ;;
