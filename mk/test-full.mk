@@ -16,7 +16,7 @@ stores := test-redis-7 test-redis-8 test-valkey
 
 test-full: ## Everything that `test-ci` leaves out. Continues after a failed part, and ends with a table of results.
 	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-go test-java test-newest test-examples test-install $(stores) test-cluster test-model test-robustness \
-		test-http-clients test-console test-docs test-shop test-proxies test-images test-hosts test-helm test-upgrade test-semver test-disk-full test-workspaces test-cargo doc)
+		test-http-clients test-console test-docs test-shop test-proxies test-images test-hosts test-helm test-nodes test-upgrade test-semver test-disk-full test-workspaces test-cargo doc)
 
 full-binaries: test-needs
 	cargo test $(workspace) --profile $(PROFILE) --no-run
@@ -99,6 +99,17 @@ test-hosts: clients dist ## Run install.sh against Debian hosts with systemd, SS
 test-helm: full-binaries clients ## Install the chart on a Kubernetes API server, and run the binary as its pods describe.
 	@$(needs) etcd kubernetes
 	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/system/deploy/test_helm.py -k '$(TEST)'
+
+test-nodes: ## Run the chart, the stub examples and the client libraries through faults on two Kubernetes nodes. Needs root and cgroup v1.
+	@if reason=$$(tests/system/nodes/cluster.sh --check); then \
+		$(MAKE) --no-print-directory nodes-suite; \
+	else echo "SKIPPED tests/system/nodes: $$reason"; fi
+
+nodes-suite: export CLAIMLOCK_BIN := $(full-dir)/claimlock
+nodes-suite: full-binaries all-clients
+	@$(needs) nodes buildah ip ruby-grpc
+	PYTHONPATH=tests/system:clients/python/tests/shared clients/python/.venv/bin/python tests/system/nodes/prepare.py target/nodes
+	tests/system/nodes/cluster.sh target/nodes $(pytest) tests/system/nodes -k '$(TEST)'
 
 test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey.
 	@$(needs) $*

@@ -3,18 +3,20 @@
 #
 #   tests/system/deploy/bases.sh DIRECTORY BUILD_SUITE EMBEDDED_SUITE
 #
-# Writes DIRECTORY/{build,slim,embedded}. Delete DIRECTORY to refresh them.
+# Writes DIRECTORY/{build,slim,embedded}; an empty BUILD_SUITE leaves out the first. Delete DIRECTORY to refresh them.
 set -euo pipefail
 mkdir -p "$1"
 cd "$1"
 [[ ! -e complete ]] || exit 0
 rm -rf build slim embedded
 
-debootstrap --variant=minbase --include=gcc,libc6-dev "$2" build
-toolchain=$(rustc --print sysroot)
-cp -a "$toolchain/bin" "$toolchain/lib" build/usr/local/
-# Cargo must trust the same CAs as this machine.
-install -D -m 644 /etc/ssl/certs/ca-certificates.crt build/etc/ssl/certs/ca-certificates.crt
+if [[ -n $2 ]]; then
+    debootstrap --variant=minbase --include=gcc,libc6-dev "$2" build
+    toolchain=$(rustc --print sysroot)
+    cp -a "$toolchain/bin" "$toolchain/lib" build/usr/local/
+    # Cargo must trust the same CAs as this machine.
+    install -D -m 644 /etc/ssl/certs/ca-certificates.crt build/etc/ssl/certs/ca-certificates.crt
+fi
 
 debootstrap --variant=minbase "$3" embedded
 # Debian's images start no services when packages are installed.
@@ -28,5 +30,5 @@ for package in libc6 libgcc-s1; do
     dpkg-deb --extract embedded/var/cache/apt/archives/"$package"_*.deb slim
 done
 
-rm {build,embedded}/var/cache/apt/archives/*.deb
+rm -f {build,embedded}/var/cache/apt/archives/*.deb
 touch complete
