@@ -146,7 +146,7 @@ func (l *lock) left() time.Duration {
 }
 
 func (l *lock) renew() error {
-	response, sent, err := call(l.ctx, l.stub.RenewLock, &pb.RenewLockRequest{Resource: l.resource, LockToken: l.token}, timeout, retryFor)
+	response, sent, err := call(l.ctx, l.stub.RenewLock, &pb.RenewLockRequest{Resource: l.resource, LockToken: l.token}, timeout, lease)
 	switch {
 	case err != nil:
 		l.end(fmt.Errorf("lost the lock: cannot renew it: %w", err))
@@ -243,15 +243,18 @@ func writeReport(l *lock) error {
 		go l.keepAlive()
 	}
 	for page := 1; page <= number("PAGES", "3"); page++ {
-		if _, err := once(l.ctx, l.stub, fmt.Sprint(l.resource, "-order-", page), []byte("4200 cents"), charge); err != nil {
-			return err
-		}
 		if !streams {
 			if err := l.renew(); err != nil {
 				return err
 			}
 		}
 		if err := l.check(); err != nil {
+			return err
+		}
+		if _, err := once(l.ctx, l.stub, fmt.Sprint(l.resource, "-order-", page), []byte("4200 cents"), charge); err != nil {
+			return err
+		}
+		if err := l.check(); err != nil { // The retries of once can outlast the lease.
 			return err
 		}
 		fmt.Println("writing page", page)

@@ -93,35 +93,18 @@ class Lock:
         self.name: dict[str, Any] = {"resource": resource, "lock_token": secrets.token_hex(16)}
         self.fencing_token, self.expiry = 0, 0.0
 
-    @contextmanager
-    def hold(self, wait: float) -> Iterator[None]:
-        """Waits for the lock, and holds it during a block."""
-        request = pb.AcquireLockRequest(**self.name, lease=timedelta(seconds=LEASE), wait=timedelta(seconds=wait))
-        try:
-            response, sent = call(self.stub.AcquireLock, request, within=wait + TIMEOUT, waits=True)
-            acquired = require(response, "acquired")
-            self.extend(sent + acquired.waited.ToTimedelta().total_seconds(), acquired)
-            self.check()  # `waited` omits the attempts that gRPC retried, so little may seem to be left.
-            yield
-            self.renew()  # Proves that the lock was held to the end.
-        finally:
-            self.ended.set()
-            # A failed AcquireLock may have been granted too. Releasing an expired lock would end its `lock_delay`.
-            if not self.fencing_token or time.monotonic() < self.expiry:
-                with suppress(grpc.RpcError):
-                    call(self.stub.ReleaseLock, pb.ReleaseLockRequest(**self.name))
-
     def extend(self, start: float, grant: pb.LockAcquired | pb.Renewed) -> None:
         self.fencing_token = grant.fencing_token
         self.expiry = max(self.expiry, start + grant.lease_left.ToTimedelta().total_seconds())
 
     def renew(self) -> None:
         try:
-            response, sent = call(self.stub.RenewLock, pb.RenewLockRequest(**self.name))
+            response, sent = call(self.stub.RenewLock, pb.RenewLockRequest(**self.name), within=LEASE)
         except grpc.RpcError as error:
             raise NotHeld(f"lost the lock: cannot renew it: {error.details()}") from error
         if response.HasField("lost"):
-            raise NotHeld(f"lost the lock: {response.lost.detail}")
+            self.loss = f"lost the lock: {response.lost.detail}"
+            raise NotHeld(self.loss)
         self.extend(sent, require(response, "renewed"))
 
     def check(self) -> None:
@@ -150,6 +133,26 @@ class Lock:
                         self.ended.set()
 
 
+@contextmanager
+def locked(stub: Stub, resource: str, wait: float) -> Iterator[Lock]:
+    """Waits for a lock, and holds it during a block. Each use has its own token."""
+    lock = Lock(stub, resource)
+    request = pb.AcquireLockRequest(**lock.name, lease=timedelta(seconds=LEASE), wait=timedelta(seconds=wait))
+    try:
+        response, sent = call(stub.AcquireLock, request, within=wait + TIMEOUT, waits=True)
+        acquired = require(response, "acquired")
+        lock.extend(sent + acquired.waited.ToTimedelta().total_seconds(), acquired)
+        lock.check()  # `waited` omits the attempts that gRPC retried, so little may seem to be left.
+        yield lock
+        lock.renew()  # Proves that the lock was held to the end.
+    finally:
+        lock.ended.set()
+        # A failed AcquireLock may have been granted too. Releasing an expired lock would end its `lock_delay`.
+        if not lock.fencing_token or time.monotonic() < lock.expiry:
+            with suppress(grpc.RpcError):
+                call(stub.ReleaseLock, pb.ReleaseLockRequest(**lock.name))
+
+
 def charge() -> bytes:
     print("charging a card")
     return b"paid"
@@ -162,16 +165,16 @@ def main() -> None:
     authority = [("grpc.default_authority", "claimlock")] if target.startswith(("ipv4:", "ipv6:")) else []
     with grpc.insecure_channel(target, OPTIONS + authority) as channel:
         stub = Stub(channel)  # type: ignore[no-untyped-call]
-        lock = Lock(stub, report)
-        with lock.hold(wait=60):
+        with locked(stub, report, wait=60) as lock:
             print("acquired the lock with fencing token", lock.fencing_token, flush=True)
             if streams:
                 threading.Thread(target=lock.keep_alive, daemon=True).start()
             for page in range(1, int(os.environ.get("PAGES", "3")) + 1):
-                once(stub, f"{report}-order-{page}", b"4200 cents", charge)
                 if not streams:
                     lock.renew()
                 lock.check()
+                once(stub, f"{report}-order-{page}", b"4200 cents", charge)
+                lock.check()  # The retries of `once` can outlast the lease.
                 print("writing page", page, flush=True)
                 time.sleep(0.5)
         print("released the lock")

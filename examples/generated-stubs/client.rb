@@ -92,6 +92,11 @@ end
 class Lock
   attr_reader :fencing_token #: Integer?
 
+  # Waits for a lock, and holds it during the block. Each use has its own token.
+  #: (PB::CoordinationService::Stub, String, wait: Integer) { (Lock) -> void } -> void
+  def self.hold(stub, resource, wait:, &work) = new(stub, resource).send(:hold, wait, &work)
+  private_class_method :new
+
   #: (PB::CoordinationService::Stub, String) -> void
   def initialize(stub, resource)
     @stub = stub
@@ -99,26 +104,11 @@ class Lock
     @expiry = 0.0
   end
 
-  # Waits for the lock, and holds it during the block.
-  #: (wait: Integer) { (Lock) -> void } -> void
-  def hold(wait:)
-    request = PB::AcquireLockRequest.new(**@name, lease: { seconds: LEASE }, wait: { seconds: wait })
-    response, sent = call(@stub, :acquire_lock, request, within: wait + TIMEOUT, waits: true)
-    acquired = expect(response, :acquired)
-    record(sent + seconds(acquired.waited), acquired)
-    check # `waited` omits the attempts that gRPC retried, so little may seem to be left.
-    yield self
-    renew # Proves that the lock was held to the end.
-  ensure
-    @ended = true
-    # A failed AcquireLock may have been granted too. Releasing an expired lock would end its `lock_delay`.
-    clean_up(@stub, :release_lock, PB::ReleaseLockRequest.new(**@name)) if !@fencing_token || now < @expiry
-  end
-
   #: () -> void
   def renew
-    response, sent = call(@stub, :renew_lock, PB::RenewLockRequest.new(**@name))
-    raise NotHeld, "lost the lock: #{response.lost.detail}" if response.lost
+    response, sent = call(@stub, :renew_lock, PB::RenewLockRequest.new(**@name), within: LEASE)
+    @loss = "lost the lock: #{response.lost.detail}" if response.lost
+    raise NotHeld, @loss if @loss
 
     record(sent, expect(response, :renewed))
   rescue GRPC::BadStatus => e
@@ -143,6 +133,21 @@ class Lock
   end
 
   private
+
+  #: (Integer) { (Lock) -> void } -> void
+  def hold(wait)
+    request = PB::AcquireLockRequest.new(**@name, lease: { seconds: LEASE }, wait: { seconds: wait })
+    response, sent = call(@stub, :acquire_lock, request, within: wait + TIMEOUT, waits: true)
+    acquired = expect(response, :acquired)
+    record(sent + seconds(acquired.waited), acquired)
+    check # `waited` omits the attempts that gRPC retried, so little may seem to be left.
+    yield self
+    renew # Proves that the lock was held to the end.
+  ensure
+    @ended = true
+    # A failed AcquireLock may have been granted too. Releasing an expired lock would end its `lock_delay`.
+    clean_up(@stub, :release_lock, PB::ReleaseLockRequest.new(**@name)) if !@fencing_token || now < @expiry
+  end
 
   #: (Float, PB::LockAcquired | PB::Renewed) -> void
   def record(start, grant)
@@ -185,13 +190,14 @@ def main
   # The authority would default to the list of addresses, which HTTP/2 does not allow.
   authority = target.start_with?('ipv4:', 'ipv6:') ? { 'grpc.default_authority' => 'claimlock' } : {}
   stub = PB::CoordinationService::Stub.new(target, :this_channel_is_insecure, channel_args: OPTIONS.merge(authority))
-  Lock.new(stub, report).hold(wait: 60) do |lock|
+  Lock.hold(stub, report, wait: 60) do |lock|
     puts "acquired the lock with fencing token #{lock.fencing_token}"
     Thread.new { lock.keep_alive } if streams
     1.upto(Integer(ENV.fetch('PAGES', '3'))) do |page|
-      once(stub, "#{report}-order-#{page}", '4200 cents') { charge }
       lock.renew unless streams
       lock.check
+      once(stub, "#{report}-order-#{page}", '4200 cents') { charge }
+      lock.check # The retries of `once` can outlast the lease.
       puts "writing page #{page}"
       sleep 0.5
     end

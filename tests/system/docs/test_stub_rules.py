@@ -143,6 +143,18 @@ def test_forced_release_stops_the_work(server, start):
         assert example.log.endswith("lost the lock: revoked by an operator\n")
 
 
+@every_language
+def test_no_charge_after_a_loss(server, start, language):
+    def release_after_the_first_page(name, attempt, context):
+        if name == "Complete":
+            claimlock("locks", "release", "report", "--yes", "--reason", "test", CLAIMLOCK_ENDPOINT=server.endpoint)
+
+    with Relay(release_after_the_first_page).serving(server) as target:
+        example = start(language, target)
+        assert example.process.wait(60) == 1
+    assert example.log.count("charging") == 1
+
+
 def test_wait_longer_than_the_lease(start):
     # gRPC retries each rotated wait by itself, so `waited` covers only a part of it.
     with start_claimlock(flags=["--max-stream-duration", "2s"]) as server, Claimlock(server.endpoint) as client:
