@@ -154,7 +154,9 @@ def test_a_released_directory_is_warned_and_oom_killed(cgroup: Cgroup, tmp_path:
         (tmp_path / "limit-memory").unlink()
     with cgroup.serve(tmp_path) as server:
         assert re.search("WARN.*--embedded-max-memory", server.daemon.log)
-        assert not all("completed" in server.store(f"key-{n}") for n in range(RESULTS))
+        assert all("completed" in server.store(f"key-{n}") for n in range(RESULTS // 2))
+        # The rest comes in one step. Near the limit, the kernel can evict code pages for minutes before it kills.
+        attempt("redis-cli", "-s", tmp_path / "redis.sock", "SETRANGE", "rest", str(RESULTS * len(RESULT)), "x")
         server.daemon.wait_for_log("OOM-killed")
     assert cgroup.oom_kills() > 0
 
