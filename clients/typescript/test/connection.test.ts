@@ -1,13 +1,15 @@
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
 import dns from "node:dns";
 import { once } from "node:events";
 import * as http2 from "node:http2";
-import type { AddressInfo, Server } from "node:net";
+import { type AddressInfo, connect, type Server } from "node:net";
 import { describe, it, type TestContext } from "node:test";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { Claimlock, ClaimlockError, proto } from "../src/index.js";
 import { resolveSettings } from "../src/settings.js";
 import { Connection } from "../src/transport/connection.js";
+import { NotConnected } from "../src/transport/failure.js";
 import { errorOf, freePort, pause, until } from "./support.js";
 
 /** Listens on a loopback address until the test ends, and returns the port. */
@@ -87,6 +89,27 @@ describe("connections", () => {
     context.after(() => connection.close());
     // The lookup itself times out after 3 s.
     assert(await Promise.race([connection.session(), pause(2500)]));
+  });
+
+  it("give up on an address that drops packets", async (context) => {
+    // The kernel drops connection requests once the backlog of a stopped listener is full.
+    const script = `const server = net.createServer().listen({ host: "127.0.0.1", port: 0, backlog: 1 }, () => {
+      fs.writeSync(1, String(server.address().port));
+      process.kill(process.pid, "SIGSTOP");
+    })`;
+    const listener = spawn(process.execPath, ["--eval", script]);
+    const port = Number(await once(listener.stdout, "data"));
+    const queued = [connect(port, "127.0.0.1"), connect(port, "127.0.0.1")];
+    context.after(() => {
+      for (const socket of queued) {
+        socket.destroy();
+      }
+      listener.kill("SIGKILL");
+    });
+    await Promise.all(queued.map((socket) => once(socket, "connect")));
+    const connection = new Connection(resolveSettings({ endpoint: `http://127.0.0.1:${port}` }));
+    context.after(() => connection.close());
+    await assert.rejects(Promise.race([connection.session(), pause(10_000)]), NotConnected);
   });
 
   it("report why each address failed", async (context) => {

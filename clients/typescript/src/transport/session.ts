@@ -18,6 +18,7 @@ const SESSION_MEMORY = 1024;
 /** One HTTP/2 connection. Its socket is unreferenced: each pending call's timer keeps the process alive instead. */
 export class Session {
   readonly connected: Promise<void>;
+  readonly #socket: net.Socket;
   readonly #session: http2.ClientHttp2Session;
   /** Until the server's settings arrive, Node.js assumes a limit of 100 streams. */
   readonly #limitKnown: Promise<void>;
@@ -33,8 +34,9 @@ export class Session {
   readonly #idle: DeadlineTimer;
 
   constructor(endpoint: URL, address: string, secureContext: tls.SecureContext | undefined) {
+    this.#socket = connect(endpoint, address, secureContext);
     this.#session = http2.connect(endpoint.origin, {
-      createConnection: () => connect(endpoint, address, secureContext),
+      createConnection: () => this.#socket,
       settings: { enablePush: false, initialWindowSize: STREAM_WINDOW },
       maxSessionMemory: SESSION_MEMORY,
     });
@@ -115,8 +117,12 @@ export class Session {
     this.#scheduleClose();
   }
 
-  end(): void {
-    this.#session.destroy();
+  end(error?: Error): void {
+    this.#session.destroy(error);
+    // Node.js would wait for the socket to connect before closing it, which takes minutes if packets are dropped.
+    if (this.#socket.connecting) {
+      this.#socket.destroy();
+    }
   }
 
   #scheduleClose(): void {
@@ -141,7 +147,7 @@ export class Session {
   #connected(): Promise<void> {
     return new Promise((resolve, reject) => {
       const limit = new DeadlineTimer({ keepsAlive: false, graceAfterStall: true }, () =>
-        this.#session.destroy(new Error(`connect timed out after ${CONNECT_TIMEOUT / 1000} s`)),
+        this.end(new Error(`connect timed out after ${CONNECT_TIMEOUT / 1000} s`)),
       );
       limit.set(now() + CONNECT_TIMEOUT);
       this.#session.once("connect", () => {
