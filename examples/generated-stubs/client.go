@@ -50,7 +50,7 @@ func connect(target string) (*grpc.ClientConn, error) {
 		grpc.WithDisableServiceConfig(), // Do not wait for a lookup of another one in DNS.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			MinConnectTimeout: 2 * time.Second,
+			MinConnectTimeout: time.Second,
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
 		}))
 }

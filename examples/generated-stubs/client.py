@@ -23,7 +23,7 @@ OPTIONS: list[tuple[str, str | int]] = [
     ("grpc.keepalive_timeout_ms", 2500),
     ("grpc.http2.ping_timeout_ms", 2500),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.min_reconnect_backoff_ms", 2000),  # Despite its name, this is the connect timeout.
+    ("grpc.min_reconnect_backoff_ms", 1000),  # Despite its name, this is the connect timeout.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
