@@ -12,8 +12,10 @@
 //!
 //! The middleware is generic over the service it wraps, so it does not import the handlers. The
 //! shared modules are `methods`, `extensions`, `deadline`, `delivery`, `status`, `graceful_shutdown`,
-//! `descriptors`, `pacing`, `rotation`, `shedding`, `stall_detector`, `store_health` and `services`.
+//! `backlog`, `descriptors`, `pacing`, `rotation`, `shedding`, `stall_detector`, `store_health` and
+//! `services`.
 
+mod backlog;
 pub(crate) mod codec;
 mod connect;
 mod connection;

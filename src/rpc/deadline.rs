@@ -33,6 +33,15 @@ impl CallerDeadline {
         };
         now.checked_add(timeout).map(Self)
     }
+
+    /// Counts the time before the request was read against it.
+    pub(super) fn earlier_by(self, unread_time: Duration) -> Self {
+        Self(self.0.checked_sub(unread_time).unwrap_or(self.0))
+    }
+
+    pub(super) fn has_passed(self) -> bool {
+        self.0 <= Instant::now()
+    }
 }
 
 /// When a request must stop: at the store timeout or just before the client's deadline, whichever

@@ -1,10 +1,10 @@
 //! Request and response extensions: the data that handlers exchange with the layers around them.
 
+use super::backlog::Backlog;
 use super::deadline::CallerDeadline;
 use super::graceful_shutdown::GracefulShutdown;
 use super::methods::Priority;
 use super::rotation::CallRotation;
-use super::shedding::Backlog;
 use crate::access::Caller;
 use crate::coordinator::QuotaCounter;
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Request extension set by the middleware. It is one struct because each extension allocates.
@@ -23,11 +24,14 @@ pub(super) struct RequestContext {
     pub(super) rotation: CallRotation,
     /// From the `grpc-timeout` header.
     pub(super) deadline: Option<CallerDeadline>,
+    /// Time that passed before the request was read, which `deadline` does not account for.
+    pub(super) unread_time: Duration,
     pub(super) caller: Caller,
     /// Counts the streams open on the connection.
     pub(super) open_streams: QuotaCounter,
-    /// `None` if the request is never rejected on arrival.
-    pub(super) backlog: Option<Arc<Backlog>>,
+    pub(super) backlog: Arc<Backlog>,
+    /// Whether the request may be rejected on arrival.
+    pub(super) is_sheddable: bool,
 }
 
 impl RequestContext {

@@ -12,3 +12,4 @@ mod redis_outages;
 mod rollback;
 mod stalled_log;
 mod topology;
+mod unread;

@@ -147,6 +147,11 @@ impl Call {
                 self.reserved.state().record_rejected();
                 true
             }
+            // The throttle can make every request expire. Without credit, it would never end.
+            Some(Code::DeadlineExceeded) => {
+                self.reserved.state().record_served();
+                true
+            }
             _ => true,
         };
     }
@@ -293,6 +298,30 @@ mod tests {
         };
         inner.collect().await.expect("nothing fails");
         state.throttled_until().is_some()
+    }
+
+    #[test]
+    fn expired_requests_end_a_throttle() {
+        for (code, is_health, is_throttled) in [
+            (Code::DeadlineExceeded, false, false),
+            (Code::DeadlineExceeded, true, true),
+            (Code::InvalidArgument, false, true),
+        ] {
+            let slot = ConnectionLimiter::new(1).take().expect("there is one");
+            let state = SharedLimits::new(0).register_test_peer(slot);
+            state.record_wasted(1000);
+            for _ in 0..=LOW_CREDIT {
+                let mut call = Call {
+                    reserved: Reservation::empty(state.clone(), PoolAccess::WithinLimit),
+                    is_stream: false,
+                    is_health,
+                    is_grpc: true,
+                    is_recorded: false,
+                };
+                call.on_error(tonic::Status::new(code, "").into_http::<()>().headers());
+            }
+            assert_eq!(state.throttled_until().is_some(), is_throttled, "{code}");
+        }
     }
 
     #[tokio::test]

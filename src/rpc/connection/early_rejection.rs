@@ -79,7 +79,7 @@ fn check_message<M: UnaryRequest + prost::Message + Default>(
     let mut message = M::decode(message).ok()?;
     caller.admit(message.role(&caller), message.tenant()).ok()?;
     let (coordinator, name) = (&middleware.service.coordinator, message.new_work()?);
-    let verdict = middleware.backlog.admit(coordinator, name, deadline);
+    let verdict = shedding::admit(&middleware.backlog, coordinator, name, deadline);
     if !matches!(verdict, Verdict::Reject) {
         request.extensions_mut().insert(verdict);
         return None;

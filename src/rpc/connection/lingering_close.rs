@@ -4,7 +4,8 @@
 //! The peer may then lose data it has not read yet. To avoid this, the server keeps reading until
 //! the peer closes its side.
 
-use crate::rpc::shedding::Backlog;
+use super::throttled_io::MarkBacklog;
+use crate::rpc::backlog::Backlog;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -70,6 +71,15 @@ pub(super) async fn linger(released: oneshot::Receiver<TcpStream>) {
     let _ = tokio::time::timeout(LINGER_TIMEOUT, read_to_the_end).await;
 }
 
+impl MarkBacklog for LingeringStream {
+    fn mark_backlog(&self) {
+        if let Some(stream) = &self.stream {
+            let unread = || rustix::io::ioctl_fionread(stream).unwrap_or(0);
+            self.backlog.mark(unread);
+        }
+    }
+}
+
 impl AsyncRead for LingeringStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -78,13 +88,11 @@ impl AsyncRead for LingeringStream {
     ) -> Poll<io::Result<()>> {
         let space = buf.remaining();
         ready!(self.stream().poll_read(cx, buf))?;
-        let unread = || match &self.stream {
-            // A shorter read has emptied the socket.
-            Some(stream) if buf.remaining() == 0 => rustix::io::ioctl_fionread(stream).unwrap_or(0),
-            _ => 0,
-        };
-        let bytes = space - buf.remaining();
-        self.backlog.record_read(bytes as u64, unread);
+        self.backlog.record_read((space - buf.remaining()) as u64);
+        // A shorter read has emptied the socket.
+        if buf.remaining() == 0 {
+            self.mark_backlog();
+        }
         Poll::Ready(Ok(()))
     }
 }

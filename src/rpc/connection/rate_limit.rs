@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Allows a sustained 100 wasted requests per second.
@@ -35,6 +35,8 @@ pub(super) struct RateLimiter {
     served: Mutex<HashMap<IpAddr, Instant>>,
     /// Lets readers skip the lock while there are no buckets.
     has_buckets: AtomicBool,
+    /// Each connection holds a clone while its reads are delayed.
+    pub(super) paused: Arc<()>,
 }
 
 /// Groups IPv6 addresses by /64 prefix, because one host typically controls the whole prefix.

@@ -225,6 +225,11 @@ impl ConnectionState {
         self.credit.load(Ordering::Relaxed) >= TRUSTED_CREDIT
     }
 
+    /// Counts the connection as paused until the result is dropped.
+    pub(super) fn count_as_paused(&self) -> Arc<()> {
+        self.limits.rate_limiter.paused.clone()
+    }
+
     /// When reading may resume, or `None` if the connection is not throttled.
     pub(super) fn throttled_until(&self) -> Option<Instant> {
         let rate_limiter = &self.limits.rate_limiter;

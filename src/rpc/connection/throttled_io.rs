@@ -2,6 +2,7 @@
 //! preface or the first HTTP/1 request.
 
 use super::state::ConnectionState;
+use crate::rpc::backlog::MARK_INTERVAL;
 use crate::rpc::pacing::{self, Turn};
 use std::io;
 use std::pin::Pin;
@@ -10,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 /// Length of the HTTP/2 client preface. After it, pings detect an unresponsive peer.
 const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
@@ -21,6 +22,14 @@ const READ_CHUNK: usize = 2048;
 const MAX_READ_AHEAD: usize = 32 * 1024;
 /// Reads are [paced](pacing) after this many requests.
 const PACED_ARRIVALS: u32 = 32;
+/// Paused connections wake at most this often in total, however many there are.
+const WAKE_SPACING: Duration = Duration::from_micros(100);
+
+/// A stream over a socket whose [backlog](crate::rpc::backlog) is measured.
+pub(in crate::rpc) trait MarkBacklog {
+    /// Notes how much the socket holds now.
+    fn mark_backlog(&self);
+}
 
 /// A stream whose reads are throttled according to the connection's credit.
 #[derive(Debug)]
@@ -33,7 +42,7 @@ pub(in crate::rpc) struct ThrottledIo<T> {
     /// Whether hyper is waiting for a read.
     is_reading: bool,
     preface: Option<Preface>,
-    delay: Option<Pin<Box<Sleep>>>,
+    pause: Option<Pause>,
     should_yield: bool,
     /// Whether the last read returned at least [`READ_CHUNK`] bytes.
     was_large: bool,
@@ -46,7 +55,29 @@ struct Preface {
     timer: Pin<Box<Sleep>>,
 }
 
-impl<T: AsyncRead + Unpin> ThrottledIo<T> {
+/// A delay of the next read. The connection wakes during it, to note when requests arrive.
+#[derive(Debug)]
+struct Pause {
+    until: Instant,
+    timer: Pin<Box<Sleep>>,
+    /// Its reference count is about the number of paused connections.
+    paused: Arc<()>,
+}
+
+impl Pause {
+    fn poll(&mut self, cx: &mut Context<'_>, stream: &impl MarkBacklog) -> Poll<()> {
+        while self.timer.deadline() < self.until {
+            ready!(self.timer.as_mut().poll(cx));
+            stream.mark_backlog();
+            let paused = Arc::strong_count(&self.paused) as u32;
+            let next = Instant::now() + MARK_INTERVAL.max(WAKE_SPACING * paused);
+            self.timer.as_mut().reset(next.min(self.until));
+        }
+        self.timer.as_mut().poll(cx)
+    }
+}
+
+impl<T: AsyncRead + MarkBacklog + Unpin> ThrottledIo<T> {
     pub(in crate::rpc) fn new(stream: T, state: Arc<ConnectionState>) -> Self {
         Self {
             stream,
@@ -58,7 +89,7 @@ impl<T: AsyncRead + Unpin> ThrottledIo<T> {
                 remaining: PREFACE_BYTES,
                 timer: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
             }),
-            delay: None,
+            pause: None,
             should_yield: false,
             was_large: false,
             turn: None,
@@ -102,16 +133,22 @@ impl<T: AsyncRead + Unpin> ThrottledIo<T> {
     /// Ready when reading is allowed. One read follows every delay, even if the address is still
     /// over its limit.
     fn poll_delay(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.delay.is_none() {
+        if self.pause.is_none() {
             let Some(until) = self.state.throttled_until() else {
                 return Poll::Ready(());
             };
-            self.delay = Some(Box::pin(tokio::time::sleep_until(until.into())));
+            self.stream.mark_backlog();
+            let (until, first_wake) = (Instant::from(until), Instant::now() + MARK_INTERVAL);
+            self.pause = Some(Pause {
+                until,
+                timer: Box::pin(tokio::time::sleep_until(first_wake.min(until))),
+                paused: self.state.count_as_paused(),
+            });
         }
-        if let Some(delay) = &mut self.delay {
-            ready!(delay.as_mut().poll(cx));
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.poll(cx, &self.stream));
         }
-        self.delay = None;
+        self.pause = None;
         Poll::Ready(())
     }
 
@@ -145,7 +182,7 @@ impl<T: AsyncRead + Unpin> ThrottledIo<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
+impl<T: AsyncRead + MarkBacklog + Unpin> AsyncRead for ThrottledIo<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -193,7 +230,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
+impl<T: AsyncRead + AsyncWrite + MarkBacklog + Unpin> AsyncWrite for ThrottledIo<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -232,6 +269,10 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
 
     const SHORT: Duration = Duration::from_millis(100);
+
+    impl MarkBacklog for tokio::io::DuplexStream {
+        fn mark_backlog(&self) {}
+    }
 
     fn test_connection() -> Arc<ConnectionState> {
         let slot = ConnectionLimiter::new(1).take().expect("there is one");

@@ -2,6 +2,7 @@
 
 mod client_verifier;
 
+use super::throttled_io::MarkBacklog;
 use crate::access::{Contents, ReadError, WatchedFiles};
 use crate::metrics::Metrics;
 use crate::rpc::graceful_shutdown::drain_aware_timeout;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::sync::CancellationToken;
 use x509_cert::der::Decode as _;
 use x509_cert::time::Validity;
@@ -206,7 +207,7 @@ impl Tls {
         drain: &CancellationToken,
     ) -> io::Result<(Stream, Option<CertificateDer<'static>>)>
     where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        S: Duplex + 'static,
     {
         let config = self.0.borrow().clone();
         let handshake = TlsAcceptor::from(config).accept(stream);
@@ -224,9 +225,21 @@ impl Tls {
 /// A TLS or plaintext connection.
 pub(super) type Stream = Box<dyn Duplex>;
 
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait Duplex: AsyncRead + AsyncWrite + MarkBacklog + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
+impl<S: AsyncRead + AsyncWrite + MarkBacklog + Send + Unpin> Duplex for S {}
+
+impl<S: MarkBacklog> MarkBacklog for TlsStream<S> {
+    fn mark_backlog(&self) {
+        self.get_ref().0.mark_backlog();
+    }
+}
+
+impl<S: MarkBacklog + ?Sized> MarkBacklog for Box<S> {
+    fn mark_backlog(&self) {
+        (**self).mark_backlog();
+    }
+}
 
 /// Applies valid file changes to new connections until the server stops. New client CA certificates
 /// are applied even if the new server certificate is invalid.

@@ -17,7 +17,7 @@ use crate::rpc::extensions::{RequestMemory, UploadPermit};
 use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::rotation::{CallRotation, Rotation};
-use crate::rpc::{codec::Messages, expansion::header_memory, shedding::Backlog, status};
+use crate::rpc::{backlog::Backlog, codec::Messages, expansion::header_memory, status};
 use crate::trace;
 use claimlock_client::internal::proto::pipeline_request::Call;
 use claimlock_client::internal::proto::pipeline_response::Result as Outcome;
@@ -69,6 +69,7 @@ pub(super) fn serve(
         memory,
         upload,
         backlog,
+        is_sheddable,
         ..
     } = context;
     #[expect(
@@ -90,6 +91,7 @@ pub(super) fn serve(
         memory,
         upload,
         backlog,
+        is_sheddable,
         revoked,
         call: trace::Call::current(),
         sender,
@@ -143,7 +145,8 @@ struct StreamTask {
     caller: Caller,
     memory: RequestMemory,
     upload: Option<UploadPermit>,
-    backlog: Option<Arc<Backlog>>,
+    backlog: Arc<Backlog>,
+    is_sheddable: bool,
     /// Ready when the caller's credential expires or is revoked.
     revoked: Pin<Box<dyn Future<Output = ()> + Send>>,
     call: Option<trace::Call>,
@@ -294,12 +297,15 @@ impl StreamTask {
         };
         match parsed {
             Ok((call, timeout)) => {
+                let unread_time = self.backlog.unread_time();
                 let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
                 let context = CallContext {
                     deadline: deadline.map(CallerDeadline),
+                    unread_time,
                     drain: self.drain.clone(),
                     rotation: None,
                     backlog: self.backlog.clone(),
+                    is_sheddable: self.is_sheddable,
                     verdict: None,
                     caller: self.caller.clone(),
                     memory: self.memory.clone(),

@@ -11,10 +11,10 @@ use crate::coordinator::{
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
 use crate::rpc::extensions::{RequestContext, RequestMemory, UploadPermit};
-use crate::rpc::methods::{Policy, Priority, waits};
+use crate::rpc::methods::{Policy, Priority, Quota, waits};
 use crate::rpc::middleware::authorization::admit;
 use crate::rpc::rotation::CallRotation;
-use crate::rpc::{expansion::header_memory, pacing, shedding::Backlog, status};
+use crate::rpc::{backlog::Backlog, expansion::header_memory, pacing, shedding, status};
 use claimlock_client::internal::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, LossReason, Lost, ReleaseLockRequest,
@@ -38,13 +38,16 @@ const MIN_COUNTED_BYTES: usize = 16 * 1024;
 /// Per-request context, independent of whether the request is unary or pipelined.
 #[derive(Clone, Debug)]
 pub(in crate::rpc) struct CallContext {
+    /// Counted from when the request was read.
     pub(super) deadline: Option<CallerDeadline>,
+    pub(super) unread_time: Duration,
     /// Cancelled when the request must stop waiting because the server or connection is draining.
     pub(super) drain: CancellationToken,
     /// `None` within a Pipeline stream, which is rotated as a whole.
     pub(super) rotation: Option<CallRotation>,
     pub(super) caller: Caller,
-    pub(super) backlog: Option<Arc<Backlog>>,
+    pub(super) backlog: Arc<Backlog>,
+    pub(super) is_sheddable: bool,
     /// Set if the connection has already decided whether to shed the request.
     pub(super) verdict: Option<Verdict>,
     pub(super) memory: RequestMemory,
@@ -61,10 +64,12 @@ impl CallContext {
             memory: memory.expect("accounting adds its memory limit to every request"),
             upload: request.extensions().get().cloned(),
             deadline: context.deadline,
+            unread_time: context.unread_time,
             drain: context.shutdown.drain.clone(),
             rotation: Some(context.rotation.clone()),
             caller: context.caller.clone(),
             backlog: context.backlog.clone(),
+            is_sheddable: context.is_sheddable,
             verdict: request.extensions().get().cloned(),
             capacity: None,
         }
@@ -72,10 +77,20 @@ impl CallContext {
 
     /// `None` if the request is never shed on arrival.
     fn verdict(&self, message: &impl UnaryRequest, coordinator: &Coordinator) -> Option<Verdict> {
-        let (name, backlog, deadline) =
-            (message.new_work()?, self.backlog.as_ref()?, self.deadline?);
-        let decide = || backlog.admit(coordinator, name, deadline);
+        let name = message.new_work().filter(|_| self.is_sheddable)?;
+        let deadline = self.deadline?;
+        let decide = || shedding::admit(&self.backlog, coordinator, name, deadline);
         Some(self.verdict.clone().unwrap_or_else(decide))
+    }
+
+    /// The deadline for starting work or waiting, which counts the time that the request was unread.
+    /// Other requests keep their whole timeout: a late result or release is better than none.
+    fn work_deadline(&self) -> Option<CallerDeadline> {
+        self.deadline.map(|at| at.earlier_by(self.unread_time))
+    }
+
+    fn is_too_late_for_work(&self) -> bool {
+        self.work_deadline().is_some_and(CallerDeadline::has_passed)
     }
 
     /// The drain signal of a request's own, if it waits and can be interrupted.
@@ -123,7 +138,7 @@ impl CallContext {
 
     /// Rejects new work after an overload. A waiter's earlier attempts may have had an effect.
     async fn shed(&self, failure: Failure, wait: Option<prost_types::Duration>) -> Status {
-        pacing::rejection(self.deadline).await;
+        pacing::rejection(self.work_deadline()).await;
         match failure.is_in_doubt() || waits(wait) {
             true => status::from_failure(failure),
             false => status::not_executed(&status::from_failure(failure)),
@@ -169,7 +184,7 @@ impl CallContext {
         let wait = wait.unwrap_or_default().min(MAX_WAIT);
         // After a wait times out, leaving the queue and the final attempt each get a full timeout.
         let calls = if wait.is_zero() { 1 } else { 2 };
-        TimeLimit::within(self.deadline, timeout * calls + wait)
+        TimeLimit::within(self.work_deadline(), timeout * calls + wait)
     }
 }
 
@@ -211,7 +226,19 @@ pub(super) async fn handle<M: UnaryRequest>(
             return Err(status::shed());
         }
     };
-    let result = message.execute(coordinator, context).await;
+    let starts_work = matches!(message.quota(), Quota::Work { .. });
+    let result = if starts_work && context.is_too_late_for_work() {
+        // hyper sees a reset only while the call is pending. Otherwise a flood of resets with short
+        // timeouts would escape the rate limit.
+        tokio::task::yield_now().await;
+        Err(status::deadline_exceeded())
+    } else {
+        match message.execute(coordinator, context).await {
+            // The caller's cancellation may be unread. Dropping the grant rolls it back.
+            Ok((_, Some(_))) if context.is_too_late_for_work() => Err(status::deadline_exceeded()),
+            result => result,
+        }
+    };
     if let Some(call) = admitted {
         call.finish(result.is_ok());
     }

@@ -6,13 +6,14 @@ use super::observability::{Observation, Observer, code};
 use crate::access::{Authenticator, Caller, PresentedCredentials, Rejection};
 use crate::coordinator::QuotaCounter;
 use crate::domain::failure::Failure;
+use crate::rpc::backlog::Backlog;
 use crate::rpc::connect::request::HttpRequest;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::extensions::{HandlesDrain, RequestContext};
 use crate::rpc::graceful_shutdown::GracefulShutdown;
 use crate::rpc::methods::AuthRequirement;
 use crate::rpc::rotation::{CallRotation, Rotation, is_resumable};
-use crate::rpc::shedding::{self, Backlog};
+use crate::rpc::shedding;
 use crate::rpc::status;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
@@ -102,6 +103,8 @@ where
         if let Some(Err(refusal)) = http {
             return self.refuse(|| refusal.status(), observation);
         }
+        // In this order, a stall between the two is not charged twice.
+        let unread_time = self.backlog.unread_time();
         let deadline = CallerDeadline::read(request.headers(), Instant::now());
         let caller = match caller.map(|caller| check_requirement(caller, requirement)) {
             Ok(Ok(caller)) => caller,
@@ -118,13 +121,15 @@ where
             connection: self.rotation.clone(),
             is_resumable: is_resumable(request.headers()),
         };
-        let backlog = (!shedding::is_exempt(&request)).then(|| self.backlog.clone());
+        let is_sheddable = !shedding::is_exempt(&request);
         request.extensions_mut().insert(RequestContext {
-            backlog,
+            backlog: self.backlog.clone(),
+            is_sheddable,
             rotation,
             peer: self.peer,
             shutdown: self.shutdown.clone(),
             deadline,
+            unread_time,
             caller,
             open_streams: self.open_streams.clone(),
         });

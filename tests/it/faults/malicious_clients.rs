@@ -262,8 +262,9 @@ async fn stress_rapid_reset_is_throttled() {
         served += 1;
     }
     assert!(served > 10, "{served}");
-    let series = handled("CoordinationService", "Claim", "Canceled");
-    let reset = Scrape::of(&f.service).await.value(&series);
+    let scrape = Scrape::of(&f.service).await;
+    let count = |code| scrape.value(&handled("CoordinationService", "Claim", code));
+    let reset = count("Canceled") + count("DeadlineExceeded");
     // The address's burst and rate, plus the streams that each peer opens before it is throttled.
     let limit = 200.0 + 100.0 * started.elapsed().as_secs_f64() + 1000.0 * PEERS as f64;
     assert!(reset <= limit, "{reset} resets, limit {limit}");

@@ -9,8 +9,10 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
 const DATA: u8 = 0x0;
+const HEADERS: u8 = 0x1;
 const RESET: u8 = 0x3;
 const END_STREAM: u8 = 0x1;
+const END_HEADERS: u8 = 0x4;
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 const CALLS_PER_WRITE: u32 = 100;
 
@@ -25,6 +27,15 @@ pub fn flood_of_resets(address: SocketAddr, peers: usize) -> JoinSet<()> {
         });
     }
     flood
+}
+
+/// A request that has expired is refused at once, but its reset must count too.
+fn headers(stream: u32, has_expired: bool) -> Vec<u8> {
+    let mut fields = claim_headers(stream).split_off(frame(0, 0, 0, &[]).len());
+    if has_expired {
+        fields.extend(b"\x00\x0cgrpc-timeout\x021n");
+    }
+    frame(HEADERS, END_HEADERS, stream, &fields)
 }
 
 async fn reset_until_closed(address: SocketAddr, number: usize) -> io::Result<()> {
@@ -42,7 +53,7 @@ async fn reset_until_closed(address: SocketAddr, number: usize) -> io::Result<()
                 let key = format!("hostile-{number}-{stream}");
                 let message = framed_message(&claim(&key, "hostile"));
                 [
-                    claim_headers(stream),
+                    headers(stream, number.is_multiple_of(2)),
                     frame(DATA, END_STREAM, stream, &message),
                     frame(RESET, 0, stream, &CANCEL),
                 ]

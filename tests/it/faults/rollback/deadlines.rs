@@ -2,8 +2,10 @@
 
 use super::{LEASE, Proxied, STAGES, long_acquire, long_claim};
 use crate::support::builders::*;
+use crate::support::leases::when_free;
 use crate::support::raw::{Raw, Sent, framed_message};
 use crate::support::requests::{acquire, claim};
+use crate::support::{Backend, Fixture};
 use futures_util::future::join_all;
 use tonic::Code;
 
@@ -43,5 +45,34 @@ async fn grants_and_waiters_are_rolled_back() {
         f.call(acquire(free, "next")).await.acquired();
         assert_eq!(f.call(acquire(busy, "next")).await.held().queue_length, 0);
     }
+    f.finish().await;
+}
+
+/// Redis replies in time, but the server has no CPU time until after the deadline.
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "stalls the in-process server")]
+async fn late_response_carries_no_grant() {
+    let f = Fixture::start(Backend::Redis).await;
+    let raw = Raw::to(&f.service).await;
+    let requests = [
+        ("Claim", framed_message(&long_claim("k", "late"))),
+        ("AcquireLock", framed_message(&long_acquire("r", "late"))),
+    ];
+    let headers = [("grpc-timeout", "1S")];
+    let calls = requests.map(|(method, message)| raw.call(method, &headers, Sent::all(message)));
+    f.redis.stop_process();
+    let (statuses, ()) = tokio::join!(join_all(calls), async {
+        // These need no store, and are read after the calls because they share the connection.
+        for _ in 0..10 {
+            raw.call("Claim", &[], Sent::nothing()).await;
+        }
+        f.redis.resume_process();
+        std::thread::sleep(secs(1));
+    });
+    for status in statuses {
+        assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
+    }
+    when_free(&f, claim("k", "next")).await.claimed();
+    when_free(&f, acquire("r", "next")).await.acquired();
     f.finish().await;
 }
