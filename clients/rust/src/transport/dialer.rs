@@ -17,6 +17,9 @@ use tonic::Status;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a slow name or address delays the others (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
+/// How long the last address may stay silent before it is tried again on another socket. A load
+/// balancer, such as a Kubernetes Service, sends every packet of a socket to the same dead server.
+const REDIAL: Duration = Duration::from_millis(500);
 
 /// The endpoints and TLS settings of a client.
 pub(crate) struct Dialer {
@@ -72,7 +75,8 @@ impl Dialer {
     pub(super) async fn connect(&self, first: usize) -> Result<Connected, Status> {
         let connect = async {
             let addresses = self.resolve().await?;
-            let (address_index, stream) = connect_any(&addresses, first).await?;
+            let (address_index, stream) =
+                connect_any(&addresses, first, TcpStream::connect).await?;
             stream.set_nodelay(true)?;
             let origin = self.endpoints[addresses[address_index].0].clone();
             let sender = match &self.tls {
@@ -123,19 +127,23 @@ impl Dialer {
 }
 
 /// Tries the next address as soon as one fails or is slow. Returns the first that connects.
-async fn connect_any(
+async fn connect_any<T: Send + 'static, F: Future<Output = io::Result<T>> + Send + 'static>(
     addresses: &[(usize, SocketAddr)],
     first: usize,
-) -> io::Result<(usize, TcpStream)> {
+    mut connect: impl FnMut(SocketAddr) -> F,
+) -> io::Result<(usize, T)> {
     let mut order = (0..addresses.len()).map(|offset| (first + offset) % addresses.len());
+    let (mut again, mut redial) = (order.clone().cycle(), None);
     let mut attempts = JoinSet::new();
     let mut error: Option<io::Error> = None;
     loop {
-        if let Some(index) = order.next() {
-            let connect = TcpStream::connect(addresses[index].1);
+        if let Some(index) = order.next().or(redial.take()) {
+            let connect = connect(addresses[index].1);
             attempts.spawn(async move { Ok((index, connect.await?)) });
         }
-        match timeout(STAGGER, attempts.join_next()).await {
+        let has_tried_all = order.len() == 0;
+        let patience = if has_tried_all { REDIAL } else { STAGGER };
+        match timeout(patience, attempts.join_next()).await {
             Ok(Some(attempt)) => match attempt? {
                 Ok(connected) => return Ok(connected),
                 // A refusal says more than, for example, an unreachable IPv6 network.
@@ -146,6 +154,7 @@ async fn connect_any(
                 }
             },
             Ok(None) => return Err(error.expect("there is at least one address")),
+            Err(_) if has_tried_all => redial = again.next(),
             Err(_) => {}
         }
     }
@@ -216,6 +225,24 @@ mod tests {
             let dialer = dialer(endpoint).ok();
             assert_eq!(dialer.as_ref().map(Dialer::name), name, "{endpoint}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_is_tried_again_on_another_socket() {
+        let mut sockets = 0;
+        let only_the_fourth_connects = |_| {
+            sockets += 1;
+            let connects = sockets == 4;
+            async move {
+                if !connects {
+                    std::future::pending::<()>().await;
+                }
+                Ok(())
+            }
+        };
+        let addresses = [(0, ([127, 0, 0, 1], 7420).into())];
+        let connect = connect_any(&addresses, 0, only_the_fourth_connects);
+        timeout(CONNECT_TIMEOUT, connect).await.unwrap().unwrap();
     }
 
     #[tokio::test]
