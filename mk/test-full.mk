@@ -98,7 +98,7 @@ test-hosts: clients dist ## Run install.sh against Debian hosts with systemd, SS
 
 test-helm: full-binaries clients ## Install the chart on a Kubernetes API server, and run the binary as its pods describe.
 	@$(needs) etcd kubernetes
-	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/system/deploy/test_helm.py -k '$(TEST)'
+	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) -rs tests/system/deploy/test_helm.py tests/system/deploy/test_container.py -k '$(TEST)'
 
 test-nodes: ## Run the chart, the stub examples and the client libraries through faults on two Kubernetes nodes. Needs root and cgroup v1.
 	@if reason=$$(tests/system/nodes/cluster.sh --check); then \
