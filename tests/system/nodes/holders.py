@@ -23,7 +23,8 @@ LIBRARIES = {
     "python-async": [*PYTHON, "async"],
     "typescript": TYPESCRIPT,
     "go": ["target/go/conformance", "driver"],
-    "java": ["clients/java/conformance/run.sh", "Driver"],
+    # As its guide says, because the JVM would keep a headless Service's old addresses for 30 s.
+    "java": ["env", "JAVA_TOOL_OPTIONS=-Dsun.net.inetaddr.ttl=1", "clients/java/conformance/run.sh", "Driver"],
     "rust": [str(Path(os.environ["CLAIMLOCK_BIN"]).with_name("claimlock-rust-driver"))],
 }
 WITHOUT_OPTIONS = [sys.executable, "-c", "import client; client.OPTIONS.clear(); client.main()"]
@@ -78,12 +79,15 @@ class StubHolder(Holder):
         self._thread.join()
 
     def _run(self) -> None:
-        other_lines = []
+        charges, other_lines = 0, []
         for line in self._process.stdout:
             if match := re.match(r"acquired the lock with fencing token (\d+)", line):
                 self.fencing_token = int(match[1])
-            elif match := re.match(r"writing page (\d+)", line):
-                self.pages.append((int(match[1]), time.monotonic()))
+            elif line.startswith("charging"):
+                charges += 1
+            elif line.startswith("writing page"):
+                # Numbered by the charges, so that a repeated or missing one breaks the sequence.
+                self.pages.append((charges, time.monotonic()))
             else:
                 other_lines.append(line)
         self.failures.append(f"exit code {self._process.wait()}: {''.join(other_lines[-20:])}")
@@ -101,6 +105,7 @@ class LibraryHolder(Holder):
 
     def close(self) -> None:
         self._stopped.set()
+        self._thread.join()
         self._library.close()
 
     def _expect(self, outcome: str, do: str, name: str, **arguments: object) -> dict[str, Any] | None:
@@ -133,7 +138,8 @@ class Contender:
         self.fencing_tokens: dict[str, int] = {}
         self.keys_granted: list[str] = []
         self._library, self._stopped = Library("rust", endpoint), threading.Event()
-        threading.Thread(target=self._run, args=[holders], daemon=True).start()
+        self._thread = threading.Thread(target=self._run, args=[holders], daemon=True)
+        self._thread.start()
 
     def claim(self, key: str) -> str:
         outcome = self._library.call("begin", key, key=key, body=BODY)["outcome"]
@@ -143,6 +149,7 @@ class Contender:
 
     def close(self) -> None:
         self._stopped.set()
+        self._thread.join()
         self._library.close()
 
     def _run(self, holders: list[Holder]) -> None:
