@@ -60,7 +60,7 @@ select_tests() { # path
         tests/it/*) rust "$(it "$(cut -d / -f 3 <<<"${1%.rs}")")" ;;
         README.md | docs/problems.md) before+=(clients) filters+=('test(/^python::test_(readme|http_rules)|^typescript::web_docs/)') ;;
         tests/system/site/*) before+=(python-lint) after+=(test-docs) ;;
-        *generated[-_]stubs* | docs/grpc.md) before+=(python-lint clients other-needs) filters+=('test(generated_stubs)') ;;
+        *generated[-_]stubs* | docs/grpc.md | tests/system/stubs.py | tests/system/docs/*) before+=(python-lint clients other-needs) filters+=('test(generated_stubs)') ;;
         docs/getting-started/* | docs/guides/queue-consumers.md) before+=(clients) filters+=('test(python::checkout_manual)') ;;
         docs/*) filters+=('kind(lib)' "$(it 'docs|cli::doctor|ledger::(backups|own_transaction_docs)|server::(redis_acl|tls)')") ;;
         *.md) ;;

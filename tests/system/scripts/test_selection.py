@@ -23,6 +23,7 @@ def shell(command, directory):
         ("tests/it/cli/doctor.rs", "^(cli)::", "server"),
         ("README.md", "^(docs)::", "clippy"),
         ("examples/generated-stubs/client.py", "test(generated_stubs)", "clippy"),
+        ("tests/system/stubs.py", "test(generated_stubs)", "clippy"),
         ("site/.vitepress/config.ts", "test-docs", "clippy"),
         ("proto/new.proto", "--no-print-directory test-ci\n", "FILTER"),
     ],
