@@ -13,7 +13,7 @@ import pytest
 from stubs import LANGUAGES
 from support import claimlock, daemon, free_port, redis, wait_until_ready
 
-from claimlock.testing import find_binary
+from claimlock.testing import Proxy, find_binary
 
 PAGE_SECONDS = 0.5
 
@@ -34,16 +34,17 @@ class Replicas:
     """Servers on one Redis and behind one name, as with a headless Service. Each has a loopback address."""
 
     def __init__(self, stack):
-        self.stack, self.port, self.redis_port = stack, free_port(), stack.enter_context(redis())
+        self.stack, self.port = stack, free_port()
+        self.redis_address = f"127.0.0.1:{stack.enter_context(redis())}"
         self.dns = stack.enter_context(socketserver.UDPServer(("127.0.0.1", 0), Dns))
         self.dns.addresses = []
         threading.Thread(target=self.dns.serve_forever).start()
         stack.callback(self.dns.shutdown)
         self.target = f"dns://127.0.0.1:{self.dns.server_address[1]}/claimlock.test:{self.port}"
 
-    def start(self, address):
+    def start(self, address, redis_address=None):
         flags = ["--grpc-addr", f"{address}:{self.port}", "--http-addr", "127.0.0.1:0", "--drain-delay", "1s"]
-        flags += ["--redis-url", f"redis://127.0.0.1:{self.redis_port}"]
+        flags += ["--redis-url", f"redis://{redis_address or self.redis_address}"]
         server = self.stack.enter_context(daemon(find_binary(), "serve", *flags))
         self.stack.callback(server.process.kill)
         wait_until_ready(server)
@@ -101,17 +102,22 @@ class Workers:
             assert replicas.is_held(name), name
 
 
-def test_frozen_server(replicas, start):
+@pytest.mark.parametrize("fault", ["frozen", "without_redis"])
+def test_failed_server(replicas, start, fault):
     replicas.dns.addresses += ["127.0.0.2", "127.0.0.3"]
-    first = replicas.start("127.0.0.2")
+    link = replicas.stack.enter_context(Proxy(replicas.redis_address))
+    first = replicas.start("127.0.0.2", link.addr)
     workers = Workers(start, replicas.target, lease=30)
     replicas.start("127.0.0.3")  # Only now, so that every stream is on the first.
 
-    def freeze():
-        first.send_signal(signal.SIGSTOP)
+    def fail():
+        if fault == "frozen":
+            first.send_signal(signal.SIGSTOP)
+        else:
+            link.cut()
         time.sleep(31)
 
-    pause, _ = workers.observe(freeze)
+    pause, _ = workers.observe(fail)
     assert pause <= 15
     workers.assert_locks_are_held(replicas)
     assert not replicas.is_held("control-0")

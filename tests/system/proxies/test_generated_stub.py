@@ -1,5 +1,6 @@
 """A generated gRPC stub, without a Claimlock client, when its replica loses Redis."""
 
+import json
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +14,9 @@ from claimlock.testing import Proxy
 from claimlock.v1.coordination_pb2 import AcquireLockRequest, RenewLockRequest
 from claimlock.v1.coordination_pb2_grpc import CoordinationServiceStub
 
-SERVICE_CONFIG = (ROOT / "proto/claimlock/v1/service_config.json").read_text()
+SERVICE_CONFIG = json.loads((ROOT / "proto/claimlock/v1/service_config.json").read_text())
+# As in docs/getting-started/generated-stubs.md.
+SERVICE_CONFIG["healthCheckConfig"] = {"serviceName": ""}
 LEASE = 30
 LOCK = {"resource": "report", "lock_token": "generated-stub-token", "lease": {"seconds": LEASE}}
 
@@ -27,7 +30,7 @@ def test_a_stub_moves_to_the_healthy_replica_and_keeps_its_lock(balancer: str, t
         if balancer == "round_robin":
             target = "ipv4:" + ",".join(replica.grpc_addr for replica in replicas)
             # The authority would default to the address list, which HTTP/2 does not allow.
-            options = [("grpc.service_config", SERVICE_CONFIG), ("grpc.default_authority", "claimlock")]
+            options = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "claimlock")]
             channel = grpc.insecure_channel(target, options)
         else:
             channel = grpc.insecure_channel(stack.enter_context(start_proxy(balancer, replicas, tmp_path)))
