@@ -7,6 +7,7 @@ mod certificates;
 mod deployment;
 pub mod driver;
 pub mod errors;
+mod quorum;
 mod runner;
 mod stub;
 pub mod values;
@@ -27,6 +28,7 @@ pub async fn run(options: &Options, pipeline: bool) -> Result<bool> {
     });
     let cases = cases::read(&options.cases("calls"))?
         .into_iter()
+        .flat_map(cases::Case::variants)
         .map(|case| {
             let config = Arc::clone(&config);
             Case {

@@ -58,10 +58,13 @@ enum Gate {
     Smoke,
 }
 
-const SMOKE_FILES: [&str; 9] = [
+const SMOKE_FILES: [&str; 12] = [
     "data_loss",
     "every_call",
     "first_and_replay",
+    "fixed_leases",
+    "lock_groups",
+    "lock_names",
     "marks_and_redirects",
     "own_completion",
     "renewal_connection",

@@ -304,6 +304,25 @@ async fn fence_covers_whole_group() {
 }
 
 #[tokio::test]
+async fn fence_works_on_adopted_lock_with_hashed_name() {
+    let (f, mut db) = Fixture::start().await;
+    let lock = Lock::new("Zoë").fixed_lease(Duration::from_secs(77));
+    let group = f.client.lock_all(&[lock], Duration::ZERO).await.unwrap();
+    let tx = db.transaction().await.unwrap();
+    group.fence(&tx).await.unwrap();
+    tx.commit().await.unwrap();
+
+    let ticket = group.into_locks().remove(0).hand_over().unwrap().unwrap();
+    let adopted = f.client.adopt_lock(&ticket).await.unwrap().unwrap();
+    let tx = db.transaction().await.unwrap();
+    adopted.fence(&tx).await.unwrap();
+    tx.commit().await.unwrap();
+    let hashed = "claimlock_fences WHERE resource LIKE 'utf8-sha256:%'";
+    assert_eq!(count(&db, hashed).await, 1);
+    assert_eq!(count(&db, "claimlock_fences").await, 1);
+}
+
+#[tokio::test]
 async fn fence_rejects_former_leader() {
     let (f, mut db) = Fixture::start().await;
     let election = Lock::new("election");

@@ -3,7 +3,7 @@
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
 use crate::internal::proto::{LockMode, WatchLockRequest};
-use crate::internal::transcode;
+use crate::internal::{resource_name, transcode};
 use crate::lease_events::Loss;
 use crate::lock::{Acquisition, HeldLock, Lock};
 use crate::proto::LockHolder;
@@ -114,7 +114,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails if the request is invalid or not authorized. The lock must be exclusive, and have no
-    /// token, wait or minimum hold time.
+    /// token, wait, minimum hold time or fixed lease.
     pub async fn campaign(
         &self,
         lock: &Lock,
@@ -123,6 +123,9 @@ impl Client {
         lock.check_managed("an election")?;
         if lock.message.mode() == LockMode::Shared {
             return Err(Status::invalid_argument("an election needs an exclusive lock").into());
+        }
+        if lock.is_fixed {
+            return Err(Status::invalid_argument("an election cannot have a fixed lease").into());
         }
         let mut lock = lock.clone().wait(Duration::MAX);
         lock.message
@@ -172,7 +175,7 @@ impl Client {
 
     async fn watch(&self, name: &str, known: Option<i64>) -> Result<Option<LockHolder>, Failure> {
         let request = WatchLockRequest {
-            resource: name.to_owned(),
+            resource: resource_name(name),
             known_fencing_token: known.unwrap_or(0),
             wait: known.map(|_| time::to_wire(WATCH_WAIT)),
             ..Default::default()

@@ -8,6 +8,8 @@ pub mod pem;
 pub mod text_file;
 pub mod tls;
 
+use sha2::{Digest as _, Sha256};
+
 pub use crate::call::Rpc;
 pub use crate::connection::Connection;
 
@@ -26,6 +28,20 @@ pub mod proto {
 pub fn transcode<M: prost::Message + Default>(message: &impl prost::Message) -> M {
     let encoded = prost::bytes::Bytes::from(message.encode_to_vec());
     M::decode(encoded).expect("the versions of a message are compatible on the wire")
+}
+
+/// The name under which the server knows a lock. Text that it would refuse for its characters or
+/// its length is hashed. An empty name, or one with a control character, is left for it to refuse.
+#[must_use]
+pub fn resource_name(name: &str) -> String {
+    if is_valid_resource(name) || name.is_empty() || name.contains(char::is_control) {
+        return name.to_owned();
+    }
+    format!("utf8-sha256:{}", ids::hex(&Sha256::digest(name)))
+}
+
+pub(crate) fn is_valid_resource(name: &str) -> bool {
+    (1..=255).contains(&name.len()) && name.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }
 
 /// The holder name of a claim or lock that names none.

@@ -51,6 +51,15 @@ struct LeaseState {
 }
 
 impl LeaseState {
+    fn new(until: Instant) -> Self {
+        Self {
+            until,
+            disconnected: None,
+            loss: None,
+            completion: None,
+        }
+    }
+
     /// Returns the reported loss, or else checks the clock. The renewal task may not have run, for
     /// example if the work is blocking the runtime.
     fn loss(&self) -> Option<Loss> {
@@ -92,9 +101,11 @@ async fn lost(mut state: watch::Receiver<LeaseState>, is_held: impl Fn() -> bool
     .await
 }
 
-/// Keeps a lease renewed until dropped, and reports its loss.
+/// Reports the loss of a lease. Unless the lease is fixed, also keeps it renewed until dropped.
 pub(crate) struct RenewalHandle {
     state: watch::Receiver<LeaseState>,
+    /// Set for a fixed lease, whose holder records the renewals.
+    fixed: Option<watch::Sender<LeaseState>>,
     pub(crate) stop: CancellationToken,
     stream_lease: Option<Arc<StreamLease>>,
 }
@@ -117,7 +128,7 @@ impl Drop for RenewalHandle {
 }
 
 /// Limits the renewal rate of very short leases.
-const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(5);
+pub(crate) const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum delay before the first renewal, which attaches the lease to the stream so that the
 /// server can push loss notifications.
 const FIRST_RENEWAL: Duration = Duration::from_secs(1);
@@ -153,12 +164,7 @@ impl RenewalHandle {
     where
         R: Future<Output = Result<Renewal, Failure>> + Send,
     {
-        let (sender, state) = watch::channel(LeaseState {
-            until: terms.until,
-            disconnected: None,
-            loss: None,
-            completion: None,
-        });
+        let (sender, state) = watch::channel(LeaseState::new(terms.until));
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tokio::spawn(async move {
@@ -169,9 +175,43 @@ impl RenewalHandle {
         });
         Self {
             state,
+            fixed: None,
             stop,
             stream_lease: None,
         }
+    }
+
+    /// Watches a lock's lease without renewing it.
+    pub(crate) fn fixed(until: Instant) -> Self {
+        let (sender, state) = watch::channel(LeaseState::new(until));
+        let stop = CancellationToken::new();
+        let expiring = sender.clone();
+        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+            while expiring.borrow().loss().is_none() {
+                let until = expiring.borrow().until;
+                tokio::time::sleep_until(until).await;
+            }
+            expiring.send_modify(|state| state.loss = state.loss());
+        }));
+        Self {
+            state,
+            fixed: Some(sender),
+            stop,
+            stream_lease: None,
+        }
+    }
+
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.fixed.is_some()
+    }
+
+    /// Records the holder's own renewal of a fixed lease, unless the lease has been lost.
+    pub(crate) fn record(&self, until: Result<Instant, Loss>) {
+        let Some(sender) = &self.fixed else { return };
+        sender.send_modify(|state| match (state.loss(), until) {
+            (Some(loss), _) | (None, Err(loss)) => state.loss = Some(loss),
+            (None, Ok(until)) => state.until = state.until.max(until),
+        });
     }
 
     /// Waits until the lease is lost. Cancel-safe.

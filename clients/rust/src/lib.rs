@@ -62,6 +62,7 @@ mod credential;
 pub mod effects;
 mod election;
 mod failure;
+mod hand_over;
 mod idempotent;
 #[doc(hidden)]
 pub mod internal;
@@ -140,6 +141,7 @@ mod tests {
             tokio::task::yield_now().await;
             Ok::<_, Failure>((text.len(), term))
         }));
+        is_send(client.lock_all(&[Lock::new("resource")], std::time::Duration::ZERO));
         is_send(client.health());
     }
 }

@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::internal::proto::acquire_lock_response::Outcome;
 use crate::internal::proto::lease_ref::Kind;
 use crate::internal::proto::{self, LockMode};
-use crate::internal::transcode;
+use crate::internal::{resource_name, transcode};
 use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
@@ -30,24 +30,27 @@ pub enum Mode {
 #[must_use]
 pub struct Lock {
     pub(crate) message: proto::AcquireLockRequest,
+    /// The name as the caller gave it.
+    pub(crate) name: String,
     wait: Duration,
     end_on_close: bool,
+    pub(crate) is_fixed: bool,
     #[cfg(feature = "effects")]
     fence_idle_timeout: Option<Duration>,
 }
 
 impl Lock {
-    /// Creates a request for an exclusive lock on a resource.
+    /// Creates a request for an exclusive lock. The name can be any text without control
+    /// characters. Unless it is at most 255 printable ASCII characters, its hash is sent.
     pub fn new(resource: impl Into<String>) -> Self {
+        let name = resource.into();
         Self {
             message: proto::AcquireLockRequest {
-                resource: resource.into(),
+                resource: resource_name(&name),
                 ..Default::default()
             },
-            wait: Duration::ZERO,
-            end_on_close: false,
-            #[cfg(feature = "effects")]
-            fence_idle_timeout: None,
+            name,
+            ..Self::default()
         }
     }
 
@@ -69,6 +72,14 @@ impl Lock {
     pub fn lease(mut self, lease: Duration) -> Self {
         self.message.lease = Some(time::to_wire(lease));
         self
+    }
+
+    /// Sets a lease that only [`HeldLock::renew`] extends, so that a hung holder loses the lock.
+    /// Dropping the guard still releases the lock; [`HeldLock::leave`] lets it expire instead.
+    /// Cannot be combined with [`Lock::end_on_close`].
+    pub fn fixed_lease(mut self, lease: Duration) -> Self {
+        self.is_fixed = true;
+        self.lease(lease)
     }
 
     /// Sets how long to wait in the FIFO queue. A wait of over an hour rejoins the back of the
@@ -124,6 +135,20 @@ impl Lock {
     pub fn fence_idle_timeout(mut self, timeout: Duration) -> Self {
         self.fence_idle_timeout = Some(timeout);
         self
+    }
+
+    /// Whether both would acquire the same lock in the same way.
+    pub(crate) fn is_repeat_of(&self, other: &Self) -> bool {
+        #[cfg(feature = "effects")]
+        if self.fence_idle_timeout != other.fence_idle_timeout {
+            return false;
+        }
+        let options = |lock: &Self| {
+            let mut message = lock.message.clone();
+            message.set_mode(message.mode().max(LockMode::Exclusive));
+            (message, lock.end_on_close, lock.is_fixed)
+        };
+        options(self) == options(other)
     }
 
     /// Rejects the options that conflict with an election or a group, which `user` names.
@@ -190,7 +215,7 @@ impl std::error::Error for LockError {
 }
 
 impl Client {
-    /// Acquires a lock, runs `work` while renewing it, and releases it.
+    /// Acquires a lock, runs `work` while holding it, and releases it.
     ///
     /// If the lock is lost, the work's future is dropped and the lock is not released, so its
     /// `lock_delay` applies. The protected resource should also check [`HeldLock::fencing_token`].
@@ -230,7 +255,8 @@ impl Client {
         }
     }
 
-    /// Acquires a lock. The [`HeldLock`] is renewed in the background until it is dropped.
+    /// Acquires a lock. Unless its lease is fixed, the [`HeldLock`] is renewed in the background
+    /// until it is dropped.
     ///
     /// # Errors
     ///
@@ -250,6 +276,10 @@ impl Client {
         lock: &Lock,
         mut on_wait: impl FnMut(&crate::proto::LockHeld) + Send,
     ) -> Result<Acquisition, Failure> {
+        if lock.is_fixed && lock.end_on_close {
+            let message = "a fixed lease cannot be combined with end_on_close";
+            return Err(tonic::Status::invalid_argument(message).into());
+        }
         let mut message = lock.message.clone();
         if message.holder.is_empty() {
             message.holder = crate::internal::default_holder();
@@ -333,11 +363,20 @@ fn release_request(acquisition: &proto::AcquireLockRequest) -> proto::ReleaseLoc
     }
 }
 
+pub(crate) fn renewal_request(acquisition: &proto::AcquireLockRequest) -> proto::RenewLockRequest {
+    proto::RenewLockRequest {
+        tenant: acquisition.tenant.clone(),
+        resource: acquisition.resource.clone(),
+        lock_token: acquisition.lock_token.clone(),
+        lease: acquisition.lease,
+    }
+}
+
 /// A held lock. Dropping it releases it in the background, unless it was lost, in which case
 /// dropping is equivalent to [`HeldLock::leave`].
 #[derive(Debug)]
 pub struct HeldLock {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) message: proto::AcquireLockRequest,
     pub(crate) granted: proto::LockAcquired,
     pub(crate) renewer: Option<RenewalHandle>,
@@ -346,54 +385,65 @@ pub struct HeldLock {
 }
 
 impl HeldLock {
-    fn new(
+    pub(crate) fn new(
         client: &Client,
         message: proto::AcquireLockRequest,
         lock: &Lock,
         granted: proto::LockAcquired,
         sent: Instant,
     ) -> Self {
+        // The lease started after the wait in the queue, not when the request was sent.
+        let until = time::later(
+            sent,
+            time::from_wire(granted.waited).saturating_add(time::from_wire(granted.lease_left)),
+        );
+        let mut held = Self {
+            client: client.clone(),
+            message,
+            granted,
+            renewer: None,
+            #[cfg(feature = "effects")]
+            fence_idle_timeout: lock.fence_idle_timeout,
+        };
+        held.renewer = Some(match lock.is_fixed {
+            true => RenewalHandle::fixed(until),
+            false => held.start_renewing(until, lock.end_on_close),
+        });
+        held
+    }
+
+    fn start_renewing(&self, until: Instant, end_on_close: bool) -> RenewalHandle {
+        let (client, message) = (self.client.clone(), &self.message);
         let terms = LeaseTerms {
-            lease: message
-                .lease
-                .map_or(DEFAULT_LEASE, |lease| time::from_wire(Some(lease))),
-            // The lease started after the wait in the queue, not when the request was sent.
-            until: time::later(
-                sent,
-                time::from_wire(granted.waited).saturating_add(time::from_wire(granted.lease_left)),
-            ),
+            lease: self.lease(),
+            until,
             on_expiry: OnExpiry::Stop,
-            renew_immediately: lock.end_on_close,
+            renew_immediately: end_on_close,
         };
         let kind = Kind::Lock(proto::LockRef {
             resource: message.resource.clone(),
             lock_token: message.lock_token.clone(),
         });
-        let end_on_close = lock.end_on_close.then(|| EndOnClose {
+        let end_on_close = end_on_close.then(|| EndOnClose {
             delay: time::from_wire(message.lock_delay),
         });
         let stream_lease =
-            StreamLease::new(client, &message.tenant, kind, message.lease, end_on_close);
-        let renewal = proto::RenewLockRequest {
-            tenant: message.tenant.clone(),
-            resource: message.resource.clone(),
-            lock_token: message.lock_token.clone(),
-            lease: message.lease,
-        };
-        let renewing = client.clone();
-        let renewer = RenewalHandle::start(terms, stream_lease, move |deadline| {
-            let client = renewing.with_deadline(deadline);
+            StreamLease::new(&client, &message.tenant, kind, message.lease, end_on_close);
+        let renewal = renewal_request(message);
+        RenewalHandle::start(terms, stream_lease, move |deadline| {
+            let client = client.with_deadline(deadline);
             let renewal = renewal.clone();
             async move { parse_renewal(client.rpc().renew_lock(renewal).await?) }
-        });
-        Self {
-            client: client.clone(),
-            message,
-            granted,
-            renewer: Some(renewer),
-            #[cfg(feature = "effects")]
-            fence_idle_timeout: lock.fence_idle_timeout,
-        }
+        })
+    }
+
+    pub(crate) fn lease(&self) -> Duration {
+        let lease = self.message.lease;
+        lease.map_or(DEFAULT_LEASE, |lease| time::from_wire(Some(lease)))
+    }
+
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.renewer.as_ref().is_some_and(RenewalHandle::is_fixed)
     }
 
     /// Cancelling this token stops the renewals.
@@ -401,7 +451,7 @@ impl HeldLock {
         self.renewer.as_ref().map(|renewer| renewer.stop.clone())
     }
 
-    /// The locked resource.
+    /// The lock's name as it was sent, which may be a hash.
     #[must_use]
     pub fn resource(&self) -> &str {
         &self.message.resource
@@ -456,19 +506,52 @@ impl HeldLock {
         self.renewer.as_ref().and_then(RenewalHandle::loss)
     }
 
+    /// Extends the lease to at least `lease` from now, by default the original one. Returns the
+    /// time left, or the [`Loss`] if the lock is no longer held.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is rejected or times out. The lock then keeps its expiry.
+    pub async fn renew(&self, lease: Option<Duration>) -> Result<Result<Duration, Loss>, Failure> {
+        let mut request = renewal_request(&self.message);
+        request.lease = lease.map(time::to_wire).or(request.lease);
+        let (rpc, sent) = (self.client.rpc(), Instant::now());
+        let renewal = tokio::select! {
+            biased;
+            loss = self.lost() => return Ok(Err(loss)),
+            response = rpc.renew_lock(request) => parse_renewal(response?)?,
+        };
+        let until = match renewal {
+            Renewal::Renewed { lease_left } => Ok(time::later(sent, lease_left)),
+            Renewal::Lost(loss) | Renewal::CompletedByHolder(loss) => Err(loss),
+        };
+        if let Some(renewer) = &self.renewer {
+            renewer.record(until.clone());
+        }
+        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
+        Ok(self.loss().map_or(left, Err))
+    }
+
     /// Stops renewing without releasing, so the lock stays held until its lease and lock delay
-    /// expire. Use it when operations started by the work may still be running.
+    /// expire. Use it for a throttle, or when operations started by the work may still be running.
     pub fn leave(mut self) {
         self.renewer = None;
     }
 
     /// Releases the lock. Returns the remaining `hold_at_least` time, or the [`Loss`] if the lock
-    /// was no longer held.
+    /// was no longer held. An expired fixed lease is not released, so its lock delay applies.
     ///
     /// # Errors
     ///
     /// Fails if the request is rejected or times out. The lock is then left to expire.
-    pub async fn release(mut self) -> Result<Result<Duration, Loss>, Failure> {
+    pub async fn release(self) -> Result<Result<Duration, Loss>, Failure> {
+        match self.loss().filter(|_| self.is_fixed()) {
+            Some(loss) => Ok(Err(loss)),
+            None => self.send_release().await,
+        }
+    }
+
+    pub(crate) async fn send_release(mut self) -> Result<Result<Duration, Loss>, Failure> {
         use proto::release_lock_response::Outcome;
         let message = release_request(&self.message);
         let response = self.client.rpc().release_lock(message).await;

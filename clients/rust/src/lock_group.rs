@@ -2,95 +2,133 @@
 
 use crate::Client;
 use crate::failure::Failure;
+use crate::internal::resource_name;
+use crate::lease::MIN_RENEWAL_INTERVAL;
 use crate::lease_events::Loss;
 use crate::lock::{Acquisition, HeldLock, Lock, LockError};
 use futures_util::future::{join_all, select_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use std::collections::BTreeMap;
 use std::mem::take;
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-const MAX_LOCKS: usize = 64;
+const MAX_LOCKS: usize = 1000;
 
 /// An error from [`Client::lock_all`], after which no lock is held.
 #[derive(Debug, thiserror::Error)]
 #[error("{resource}{}{cause}", if .resource.is_empty() { "" } else { ": " })]
 #[non_exhaustive]
 pub struct GroupError {
-    /// The resource that failed; empty if the group as a whole is invalid.
+    /// The name, as given, of the lock that failed; empty if the group as a whole is invalid.
     pub resource: String,
     /// Why it failed.
     pub cause: LockError,
 }
 
 impl Client {
-    /// Acquires 1 to 64 locks, waiting at most `wait` in total. Dropping the future releases those
-    /// already acquired.
+    /// Acquires up to 1,000 locks, waiting at most `wait` in total. Dropping the future releases
+    /// those already acquired. Fixed leases are renewed until it returns.
     ///
     /// # Errors
     ///
-    /// Fails if a lock is held, lost or invalid, or a request fails. The resources must differ, and
-    /// no lock may have a token, wait or minimum hold time.
+    /// Fails if a lock is held, lost or invalid, or a request fails. Repeats of a name must have
+    /// the same options, and no lock may have a token, wait or minimum hold time.
     pub async fn lock_all(&self, locks: &[Lock], wait: Duration) -> Result<LockGroup, GroupError> {
-        let sorted = sorted(locks).map_err(|failure| GroupError {
+        let locks = sorted(locks).map_err(|failure| GroupError {
             resource: String::new(),
             cause: LockError::NotStarted(failure),
         })?;
-        let (started, mut held) = (Instant::now(), Vec::new());
-        for lock in sorted {
-            let lock = lock.wait(wait.saturating_sub(started.elapsed()));
-            let resource = lock.message.resource.as_str();
+        let slots = Vec::from_iter(locks.iter().map(|_| OnceLock::new()));
+        let result = self.acquire_each(&locks, &slots, wait).await;
+        let held = Vec::from_iter(slots.into_iter().filter_map(OnceLock::into_inner));
+        match result {
+            Ok(()) => Ok(LockGroup::new(held)),
+            Err((index, cause)) => {
+                join_all(held.into_iter().map(HeldLock::send_release)).await;
+                let resource = locks[index].name.clone();
+                Err(GroupError { resource, cause })
+            }
+        }
+    }
+
+    /// Puts each lock in its slot. An error comes with the index of the lock that it concerns.
+    async fn acquire_each(
+        &self,
+        locks: &[&Lock],
+        slots: &[OnceLock<HeldLock>],
+        wait: Duration,
+    ) -> Result<(), (usize, LockError)> {
+        let (started, mut losses) = (Instant::now(), FuturesUnordered::new());
+        for (index, &lock) in locks.iter().enumerate() {
+            let lock = lock.clone().wait(wait.saturating_sub(started.elapsed()));
             let acquisition = tokio::select! {
                 biased;
-                loss = async { any_lost(&held).await }, if !held.is_empty() => Ok(Acquisition::Lost(loss)),
+                Some(error) = losses.next() => return Err(error),
                 acquisition = self.acquire(&lock) => acquisition,
             };
-            let cause = match acquisition {
-                Ok(Acquisition::Acquired(lock)) => {
-                    held.push(lock);
-                    match held.iter().find_map(HeldLock::loss) {
-                        Some(loss) => LockError::Lost(loss),
-                        None => continue,
-                    }
-                }
-                Ok(Acquisition::Held(by)) => LockError::Held(by),
-                Ok(Acquisition::Lost(loss)) => LockError::Lost(loss),
-                Err(failure) => LockError::NotStarted(failure),
+            let held = match acquisition {
+                Ok(Acquisition::Acquired(held)) => slots[index].get_or_init(|| held),
+                Ok(Acquisition::Held(by)) => return Err((index, LockError::Held(by))),
+                Ok(Acquisition::Lost(loss)) => return Err((index, LockError::Lost(loss))),
+                Err(failure) => return Err((index, LockError::NotStarted(failure))),
             };
-            let lost = held.iter().find(|lock| lock.loss().is_some());
-            let lost = lost.filter(|_| matches!(cause, LockError::Lost(_)));
-            let resource = lost.map_or(resource, HeldLock::resource).to_owned();
-            join_all(held.into_iter().map(HeldLock::release)).await;
-            return Err(GroupError { resource, cause });
+            losses.push(async move { (index, LockError::Lost(keep_until_lost(held).await)) });
         }
-        Ok(LockGroup::new(held))
+        drop(losses);
+        let held = Vec::from_iter(slots.iter().filter_map(OnceLock::get));
+        let renewals = join_all(held.iter().copied().map(renew_if_fixed)).await;
+        for (index, (lock, renewal)) in held.iter().zip(renewals).enumerate() {
+            if let Some(loss) = lock.loss() {
+                return Err((index, LockError::Lost(loss)));
+            }
+            renewal.map_err(|failure| (index, LockError::NotStarted(failure)))?;
+        }
+        Ok(())
     }
 }
 
-fn sorted(locks: &[Lock]) -> Result<Vec<Lock>, Failure> {
-    let invalid = |message: String| Err(Status::invalid_argument(message).into());
-    if !(1..=MAX_LOCKS).contains(&locks.len()) {
-        return invalid(format!(
-            "a lock group needs 1 to {MAX_LOCKS} resources, not {}",
-            locks.len()
-        ));
+async fn keep_until_lost(lock: &HeldLock) -> Loss {
+    while lock.is_fixed() && lock.loss().is_none() {
+        let left = Instant::from_std(lock.valid_until()).saturating_duration_since(Instant::now());
+        tokio::time::sleep((left / 3).max(MIN_RENEWAL_INTERVAL)).await;
+        if let Err(failure) = renew_if_fixed(lock).await {
+            tracing::debug!(%failure, "failed to renew lease");
+        }
     }
-    locks
-        .iter()
-        .try_for_each(|lock| lock.check_managed("a lock group"))?;
-    let mut locks = locks.to_vec();
-    locks.sort_by(|a, b| a.message.resource.cmp(&b.message.resource));
-    match locks
-        .windows(2)
-        .find(|pair| pair[0].message.resource == pair[1].message.resource)
-    {
-        Some(pair) => invalid(format!(
-            "resource {:?} is listed twice",
-            pair[0].message.resource
+    lock.lost().await
+}
+
+/// The lock itself records a loss.
+async fn renew_if_fixed(lock: &HeldLock) -> Result<(), Failure> {
+    match lock.is_fixed() {
+        true => lock.renew(None).await.map(drop),
+        false => Ok(()),
+    }
+}
+
+fn sorted(locks: &[Lock]) -> Result<Vec<&Lock>, Failure> {
+    let invalid = |message: String| Err(Status::invalid_argument(message).into());
+    let mut sorted = BTreeMap::new();
+    for lock in locks {
+        lock.check_managed("a lock group")?;
+        let first = sorted.entry(&lock.message.resource).or_insert(lock);
+        if !lock.is_repeat_of(first) {
+            let name = &lock.name;
+            return invalid(format!(
+                "resource {name:?} is listed twice with different options"
+            ));
+        }
+    }
+    match sorted.len() {
+        ..=MAX_LOCKS => Ok(sorted.into_values().collect()),
+        count => invalid(format!(
+            "a lock group can have at most {MAX_LOCKS} resources, not {count}"
         )),
-        None => Ok(locks),
     }
 }
 
@@ -124,6 +162,7 @@ impl LockGroup {
     /// The fencing token of one resource. Tokens of different resources are not comparable.
     #[must_use]
     pub fn fencing_token(&self, resource: &str) -> Option<i64> {
+        let resource = resource_name(resource);
         let lock = self.locks.iter().find(|lock| lock.resource() == resource);
         lock.map(HeldLock::fencing_token)
     }
@@ -172,15 +211,24 @@ impl LockGroup {
         if let Some(loss) = self.loss() {
             return Ok(Err(loss));
         }
-        let mut outcome = Ok(Ok(()));
-        for result in join_all(self.into_locks().into_iter().map(HeldLock::release)).await {
-            match result {
-                Ok(Ok(_)) => {}
-                Ok(Err(loss)) => return Ok(Err(loss)),
-                Err(failure) => outcome = Err(failure),
-            }
+        combine(join_all(self.into_locks().into_iter().map(HeldLock::release)).await)
+    }
+
+    /// Like [`HeldLock::renew`], for every lock.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a request is rejected or times out. That lock then keeps its expiry.
+    pub async fn renew(&self, lease: Option<Duration>) -> Result<Result<(), Loss>, Failure> {
+        if let Some(loss) = self.loss() {
+            return Ok(Err(loss));
         }
-        outcome
+        combine(join_all(self.locks.iter().map(|lock| lock.renew(lease))).await)
+    }
+
+    /// Like [`HeldLock::leave`], for every lock.
+    pub fn leave(self) {
+        self.into_locks().into_iter().for_each(HeldLock::leave);
     }
 
     /// Splits the group into independent locks, in byte order.
@@ -198,7 +246,27 @@ impl Drop for LockGroup {
     }
 }
 
+/// A loss takes precedence over a failed request.
+fn combine(
+    results: Vec<Result<Result<Duration, Loss>, Failure>>,
+) -> Result<Result<(), Loss>, Failure> {
+    let mut outcome = Ok(Ok(()));
+    for result in results {
+        match result {
+            Ok(Ok(_)) => {}
+            Ok(Err(loss)) => return Ok(Err(loss)),
+            Err(failure) => outcome = Err(failure),
+        }
+    }
+    outcome
+}
+
 fn any_lost(locks: &[HeldLock]) -> impl Future<Output = Loss> + Send + use<> {
-    let any = select_all(locks.iter().map(|lock| Box::pin(lock.lost_owned())));
-    async move { any.await.0 }
+    let losses = Vec::from_iter(locks.iter().map(|lock| Box::pin(lock.lost_owned())));
+    async move {
+        if losses.is_empty() {
+            return std::future::pending().await;
+        }
+        select_all(losses).await.0
+    }
 }

@@ -14,12 +14,29 @@
     - {do: begin, with: {as: c, key: k}, ok: {outcome: claimed}}
     - {direct: GetClaim, with: {key: k}, ok: {claim: {holder: {$contains: " pid "}}}}
 
+- name: group of none or of repeats
+  alsoOnQuorum: true
+  steps:
+    - {do: lockAll, with: {as: none, resources: []}, ok: {outcome: acquired}}
+    - {do: renew, with: {of: none}, ok: {outcome: renewed}}
+    - {do: release, with: {of: none}, ok: {outcome: released}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: a}]}, ok: {outcome: acquired}}
+    - {do: release, with: {of: g}, ok: {outcome: released}}
+    - {direct: ListLocks, ok: {locks: []}}
+
+- name: group of 1,000
+  steps:
+    - {do: lockAll, with: {as: g, resources: {$resources: 1000}, leaseMs: 50000, renew: false}, ok: {outcome: acquired}}
+    - {direct: GetLock, with: {resource: r1000}, ok: {lock: {holders: {$length: 1}}}}
+    - {do: release, with: {of: g}, ok: {outcome: released}}
+    - {direct: ListLocks, ok: {locks: []}}
+
 - name: invalid group holds nothing
   steps:
-    - {do: lockAll, with: {as: g, resources: []}, error: {kind: INVALID}}
+    - {do: lockAll, with: {as: g, resources: {$resources: 1001}}, error: {kind: INVALID}}
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: a, mode: SHARED}]}, error: {kind: INVALID}}
     - {do: lockAll, with: {as: g, resources: [{resource: a}], holdAtLeastMs: 60000}, error: {kind: INVALID}}
-    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: é}]}, error: {kind: INVALID}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: "b\n"}]}, error: {kind: INVALID}}
     - {direct: ListLocks, ok: {locks: []}}
 
 - name: group order, renewal and rollback

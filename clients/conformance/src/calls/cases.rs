@@ -25,6 +25,11 @@ pub struct Case {
     pub stub: Option<StubScript>,
     /// Replaces the single server with two replicas.
     pub deployment: Option<DeploymentSpec>,
+    /// Runs the case a second time, with its locks on a quorum.
+    #[serde(default)]
+    also_on_quorum: bool,
+    #[serde(skip)]
+    pub is_on_quorum: bool,
     pub steps: Vec<Step>,
     /// The timeout in seconds.
     #[serde(default = "three_minutes")]
@@ -215,8 +220,15 @@ impl Case {
         if !names.insert(self.name.clone()) {
             return Err(Failed::new("another case has this name"));
         }
-        if self.stub.is_some() && self.deployment.is_some() {
-            return Err(Failed::new("standIn and deployment are mutually exclusive"));
+        let backends = [
+            self.stub.is_some(),
+            self.deployment.is_some(),
+            self.also_on_quorum,
+        ];
+        if backends.into_iter().filter(|&is_set| is_set).count() > 1 {
+            return Err(Failed::new(
+                "standIn, deployment and alsoOnQuorum are mutually exclusive",
+            ));
         }
         if !self.steps.iter().any(Step::expects) {
             return Err(Failed::new("the case expects nothing, so it cannot fail"));
@@ -227,6 +239,15 @@ impl Case {
             step.check().map_err(|failed| failed.prefix(place))?;
         }
         Ok(())
+    }
+
+    pub fn variants(self) -> impl Iterator<Item = Self> {
+        let on_quorum = self.also_on_quorum.then(|| Self {
+            name: format!("{}, on a quorum", self.name),
+            is_on_quorum: true,
+            ..self.clone()
+        });
+        std::iter::once(self).chain(on_quorum)
     }
 
     pub fn limit(&self) -> Duration {

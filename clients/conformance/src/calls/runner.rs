@@ -5,7 +5,7 @@ use super::deployment::Deployment;
 use super::driver::{Driver, Response};
 use super::stub::Stub;
 use super::values::{Kind, Variables, fill, match_value};
-use super::{bad_tokens, by_name, errors};
+use super::{bad_tokens, by_name, errors, quorum};
 use crate::failed::{Context as _, Failed, Result};
 use crate::proxy::{Proxy, Upstream};
 use crate::report::Verdict;
@@ -46,6 +46,7 @@ struct Runner {
     started: BTreeMap<String, Started>,
     marks: BTreeMap<String, Instant>,
     consumed_events: Vec<usize>,
+    _members: Vec<quorum::Member>,
     _directory: TempDir,
 }
 
@@ -102,11 +103,17 @@ pub async fn run(config: &Config, case: &Case) -> Verdict {
 impl Runner {
     async fn start(config: &Config, case: &Case) -> Result<Self> {
         let directory = TempDir::new().context("cannot create a temporary directory")?;
+        let mut members = Vec::new();
         let backend = match (&case.stub, &case.deployment) {
             (Some(script), _) => Backend::Stub(Stub::start(script).await?),
             (_, Some(spec)) => {
                 let deployment = Deployment::start(&config.server, spec, directory.path()).await?;
                 Backend::Deployment(Box::new(deployment))
+            }
+            _ if case.is_on_quorum => {
+                let server;
+                (server, members) = quorum::start(&config.server).await?;
+                Backend::Server(Box::new(server))
             }
             _ => Backend::Server(Box::new(Server::start(&config.server, &[]).await?)),
         };
@@ -153,6 +160,7 @@ impl Runner {
             started: BTreeMap::new(),
             marks: BTreeMap::new(),
             consumed_events: Vec::new(),
+            _members: members,
             _directory: directory,
         })
     }

@@ -19,7 +19,7 @@ fn operation(value: &Value) -> Option<(&str, &Value)> {
     }
 }
 
-/// Substitutes the variables, `$bytes` and `$repeat`.
+/// Substitutes the variables, `$bytes`, `$repeat` and `$resources`.
 pub fn fill(value: &Value, variables: &Variables) -> Result<Value> {
     match (operation(value), value) {
         (Some(("bytes", operand)), _) => {
@@ -38,6 +38,14 @@ pub fn fill(value: &Value, variables: &Variables) -> Result<Value> {
                 });
             let repeated = repeated.ok_or_else(|| invalid("$repeat", operand))?;
             Ok(json!(repeated))
+        }
+        (Some(("resources", operand)), _) => {
+            let count = operand
+                .as_u64()
+                .ok_or_else(|| invalid("$resources", operand))?;
+            Ok((1..=count)
+                .map(|number| json!({"resource": format!("r{number}")}))
+                .collect())
         }
         (_, Value::String(text)) => fill_text(text, variables),
         (_, Value::Array(items)) => {

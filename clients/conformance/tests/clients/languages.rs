@@ -84,7 +84,8 @@ pub async fn share_http_keys(server: SocketAddr, programs: Vec<Program>) {
     assert_eq!(downstream_keys.len(), 1, "{downstream_keys:?}");
 }
 
-/// Each client takes over a claim with the same downstream key, and waits its turn for one lock.
+/// Each client takes over a claim with the same downstream key, adopts a lock, and waits its turn for
+/// another.
 pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) {
     let logs = tempfile::tempdir().unwrap();
     let endpoint = BTreeMap::from([("CLAIMLOCK_ENDPOINT".to_owned(), format!("http://{server}"))]);
@@ -104,6 +105,20 @@ pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) 
         call(driver, "abandon", json!({"of": "c", "effect": "UNKNOWN"})).await;
     }
     assert_eq!(downstream_keys.len(), 1, "{downstream_keys:?}");
+
+    let fixed = json!({"as": "f", "resource": "é", "leaseMs": 120_000, "renew": false});
+    let granted = call(&mut clients[0].1, "tryLock", fixed).await;
+    let mut handed = call(&mut clients[0].1, "handOver", json!({"of": "f"})).await;
+    for (name, driver) in clients.iter_mut().rev() {
+        let adopted = call(
+            driver,
+            "adopt",
+            json!({"as": "g", "ticket": handed["ticket"]}),
+        )
+        .await;
+        assert_eq!(adopted, granted, "{name}");
+        handed = call(driver, "handOver", json!({"of": "g"})).await;
+    }
 
     let (count, mut last_fencing_token) = (clients.len(), 0);
     let lock = |turn: usize| json!({"as": turn.to_string(), "resource": "r", "waitMs": 60_000});

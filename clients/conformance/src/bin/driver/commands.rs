@@ -83,6 +83,11 @@ impl Driver {
             "begin" => self.begin(arguments).await,
             "idempotent" => self.idempotent(arguments).await,
             "tryLock" | "lock" => self.lock(arguments).await,
+            "adopt" => match self.client.adopt_lock(arguments.text("ticket")?).await {
+                Ok(Ok(lock)) => self.acquired(lock, arguments, true),
+                Ok(Err(loss)) => Ok(lost(&loss)),
+                Err(failure) => Err(errors::failure(&failure)),
+            },
             "withLock" => self.with_lock(arguments).await,
             "lockAll" => self.lock_all(arguments).await,
             "lead" => self.lead(arguments).await,
@@ -122,6 +127,11 @@ impl Driver {
                 self.dispatch(arguments, Action::DownstreamKey(name)).await
             }
             "release" => self.dispatch(arguments, Action::Release).await,
+            "renew" => {
+                let action = Action::Renew(arguments.duration("leaseMs"));
+                self.dispatch(arguments, action).await
+            }
+            "handOver" => self.dispatch(arguments, Action::HandOver).await,
             "finish" => {
                 let response = arguments.response()?;
                 self.dispatch(arguments, Action::Finish(response)).await
@@ -211,17 +221,7 @@ impl Driver {
 
     async fn lock(self: &Arc<Self>, arguments: Arguments<'_>) -> Reply {
         match self.client(arguments).acquire(&arguments.lock()?).await {
-            Ok(Acquisition::Acquired(lock)) => {
-                let result = json!({
-                    "outcome": "acquired",
-                    "token": lock.token(),
-                    "fencingToken": lock.fencing_token().to_string(),
-                });
-                let (handle, actions) = Handle::for_lock(&lock);
-                self.handles.insert(arguments.text("as")?, handle);
-                self.tasks.spawn(hold_lock(lock, actions));
-                Ok(result)
-            }
+            Ok(Acquisition::Acquired(lock)) => self.acquired(lock, arguments, arguments.is_fixed()),
             Ok(Acquisition::Held(held)) => {
                 let result = wire::to_value("LockHeld", &held);
                 Ok(json!({
@@ -233,6 +233,18 @@ impl Driver {
             Ok(Acquisition::Lost(loss)) => Ok(lost(&loss)),
             Err(failure) => Err(errors::failure(&failure)),
         }
+    }
+
+    fn acquired(&self, lock: HeldLock, arguments: Arguments<'_>, is_fixed: bool) -> Reply {
+        let result = json!({
+            "outcome": "acquired",
+            "token": lock.token(),
+            "fencingToken": lock.fencing_token().to_string(),
+        });
+        let (handle, actions) = Handle::for_lock(&lock);
+        self.handles.insert(arguments.text("as")?, handle);
+        self.tasks.spawn(hold_lock(lock, actions, is_fixed));
+        Ok(result)
     }
 
     async fn with_lock(&self, arguments: Arguments<'_>) -> Reply {
@@ -360,24 +372,42 @@ async fn while_held(claim: &Claim, action: Action) -> Reply {
     }
 }
 
-async fn hold_lock(lock: HeldLock, mut actions: Actions) {
+async fn hold_lock(lock: HeldLock, mut actions: Actions, is_fixed: bool) {
     while let Some((action, reply)) = actions.recv().await {
-        if !matches!(action, Action::Release) {
-            let _ = reply.send(Err(invalid("not supported for a lock")));
-            continue;
-        }
-        let _ = reply.send(match lock.release().await {
-            Ok(Ok(free_in)) => Ok(json!({"outcome": "released", "freeInMs": millis(free_in)})),
-            Ok(Err(loss)) => Ok(lost(&loss)),
-            Err(failure) => Err(errors::failure(&failure)),
-        });
-        return;
+        let result = match action {
+            Action::Renew(lease) => reply_with(
+                lock.renew(lease).await,
+                |left| json!({"outcome": "renewed", "leaseLeftMs": millis(left)}),
+            ),
+            Action::Release => {
+                let released =
+                    |free_in| json!({"outcome": "released", "freeInMs": millis(free_in)});
+                let _ = reply.send(reply_with(lock.release().await, released));
+                return;
+            }
+            Action::HandOver => {
+                let _ = reply.send(reply_with(
+                    lock.hand_over(),
+                    |ticket| json!({"ticket": ticket}),
+                ));
+                return;
+            }
+            _ => Err(invalid("not supported for a lock")),
+        };
+        let _ = reply.send(result);
+    }
+    if is_fixed {
+        lock.leave();
     }
 }
 
 fn lease_reply(outcome: &str, reply: Result<Result<(), Loss>, Failure>) -> Reply {
-    match reply {
-        Ok(Ok(())) => Ok(json!({"outcome": outcome})),
+    reply_with(reply, |()| json!({"outcome": outcome}))
+}
+
+fn reply_with<T>(result: Result<Result<T, Loss>, Failure>, ok: impl FnOnce(T) -> Value) -> Reply {
+    match result {
+        Ok(Ok(value)) => Ok(ok(value)),
         Ok(Err(loss)) => Ok(lost(&loss)),
         Err(failure) => Err(errors::failure(&failure)),
     }
@@ -460,6 +490,10 @@ impl<'a> Arguments<'a> {
         self.0[name].as_u64().map(Duration::from_millis)
     }
 
+    fn is_fixed(self) -> bool {
+        self.0["renew"] == false
+    }
+
     fn bytes(self, name: &str) -> Result<Option<Vec<u8>>, Value> {
         let text = self.0[name].as_str();
         let bytes = text.map(|text| BASE64.decode(text)).transpose();
@@ -538,6 +572,10 @@ impl<'a> Arguments<'a> {
                 }
                 "holdAtLeastMs" => lock.hold_at_least(duration()),
                 "lockDelayMs" => lock.lock_delay(duration()),
+                "renew" if self.is_fixed() => {
+                    let lease = self.duration("leaseMs");
+                    lock.fixed_lease(lease.ok_or_else(|| invalid("leaseMs is missing"))?)
+                }
                 "endOnClose" => lock.end_on_close(value == true),
                 _ => lock,
             };

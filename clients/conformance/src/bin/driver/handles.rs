@@ -25,6 +25,8 @@ pub(crate) enum Action {
         keep_checkpoint: bool,
     },
     Release,
+    Renew(Option<Duration>),
+    HandOver,
     /// Makes the work return.
     Finish(Option<Response>),
     /// Makes the work fail.

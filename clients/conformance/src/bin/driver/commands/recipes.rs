@@ -102,9 +102,17 @@ impl Driver {
         let tokens: Map<_, _> = entries.iter().filter_map(token).collect();
         let (handle, mut actions) = Handle::new(group.lost());
         self.handles.insert(arguments.text("as")?, handle);
+        let is_fixed = arguments.is_fixed();
         self.tasks.spawn(async move {
-            if let Some((Action::Release, reply)) = actions.recv().await {
-                let _ = reply.send(lease_reply("released", group.release().await));
+            while let Some((action, reply)) = actions.recv().await {
+                let Action::Renew(lease) = action else {
+                    let _ = reply.send(lease_reply("released", group.release().await));
+                    return;
+                };
+                let _ = reply.send(lease_reply("renewed", group.renew(lease).await));
+            }
+            if is_fixed {
+                group.leave();
             }
         });
         Ok(json!({"outcome": "acquired", "fencingTokens": tokens}))
