@@ -5,6 +5,8 @@ import {
   type Claim,
   type Claimlock,
   ClaimlockError,
+  type FixedLock,
+  type FixedLockGroup,
   type HeldLock,
   type HeldLockGroup,
   InFlight,
@@ -39,6 +41,8 @@ class WorkFailed extends Error {}
 interface Held {
   readonly claim?: Claim;
   readonly lock?: HeldLock | HeldLockGroup;
+  /** Outlives the driver. */
+  readonly isFixed?: boolean;
   lingers?: boolean;
   readonly finish?: (response: StoredResponse) => void;
   readonly fail?: (error: Error) => void;
@@ -68,16 +72,18 @@ export class Dispatcher {
     return done.finally(() => this.#running.delete(id));
   }
 
-  /** Cancels all commands, and releases or abandons everything held. */
+  /** Cancels all commands, and releases or abandons everything held, except fixed locks. */
   async close(limit: number): Promise<void> {
     const running = [...this.#running.values()];
     for (const { controller } of running) {
       controller.abort();
     }
-    const disposed = [...this.#held.values()].map(async ({ claim, lock }) => {
-      // Handles with running work are cleaned up by their command.
-      await Promise.allSettled([claim?.[Symbol.asyncDispose](), lock?.[Symbol.asyncDispose]()]);
-    });
+    const disposed = [...this.#held.values()]
+      .filter(({ isFixed }) => !isFixed)
+      .map(async ({ claim, lock }) => {
+        // Handles with running work are cleaned up by their command.
+        await Promise.allSettled([claim?.[Symbol.asyncDispose](), lock?.[Symbol.asyncDispose]()]);
+      });
     await Promise.race([
       Promise.all([...disposed, ...running.map(({ done }) => done)]),
       new Promise((resolve) => setTimeout(resolve, limit).unref()),
@@ -128,6 +134,19 @@ export class Dispatcher {
         return unlessLost(async () => {
           const { freeIn } = (await this.#lockOf(command).release({ signal })) ?? { freeIn: 0 };
           return { outcome: "released", freeInMs: Math.floor(freeIn) };
+        });
+      case "renew":
+        return unlessLost(async () => {
+          const lock = this.#lockOf(command) as FixedLock | FixedLockGroup;
+          const left = await lock.renew(lockOf(command).lease, { signal });
+          return { outcome: "renewed", leaseLeftMs: typeof left === "number" ? Math.floor(left) : undefined };
+        });
+      case "handOver":
+        return unlessLost(async () => ({ ticket: (this.#lockOf(command) as FixedLock).handOver() }));
+      case "adopt":
+        return unlessLost(async () => {
+          const lock = await this.#client.adoptLock(String(command.ticket), { signal });
+          return this.#acquired(command, lock, { isFixed: true });
         });
       case "finish":
         return this.#finish(command);
@@ -230,8 +249,7 @@ export class Dispatcher {
         // Unlike `tryLock`, `lock` reports the holders.
         const wait = command.do === "lock" ? options.wait : 0;
         const lock = await this.#client.lock(resource, { ...options, wait });
-        this.#held.set(nameOf(command), { lock });
-        return { outcome: "acquired", token: lock.token, fencingToken: String(lock.fencingToken) };
+        return this.#acquired(command, lock, { isFixed: !options.renew });
       } catch (error) {
         if (error instanceof LockHeld) {
           const holders = error.holders.map(({ holder, fencingToken }) => ({
@@ -243,6 +261,11 @@ export class Dispatcher {
         throw error;
       }
     });
+  }
+
+  #acquired(command: Json, lock: HeldLock, { isFixed }: { isFixed: boolean }): Json {
+    this.#held.set(nameOf(command), { lock, isFixed });
+    return { outcome: "acquired", token: lock.token, fencingToken: String(lock.fencingToken) };
   }
 
   async #withLock(command: Json, signal: AbortSignal): Promise<Json> {
@@ -259,7 +282,7 @@ export class Dispatcher {
     const options = { ...lockOf(command), mode: undefined, signal };
     try {
       const lock = await this.#client.lockAll(resources, options);
-      this.#held.set(nameOf(command), { lock });
+      this.#held.set(nameOf(command), { lock, isFixed: !options.renew });
       const tokens = Array.from(lock.fencingTokens, ([resource, token]) => [resource, String(token)]);
       return { outcome: "acquired", fencingTokens: Object.fromEntries(tokens) };
     } catch (error) {
@@ -277,7 +300,16 @@ export class Dispatcher {
     };
     const { holder, lease, lockDelay } = lockOf(command);
     const grace = command.graceMs as number | undefined;
-    await this.#client.lead(String(command.resource), work, { holder, lease, lockDelay, grace, signal, onError });
+    const options = {
+      holder,
+      lease,
+      lockDelay,
+      grace,
+      signal,
+      onError,
+      ...(command.renew === false && { renew: false }),
+    };
+    await this.#client.lead(String(command.resource), work, options);
     return { outcome: "done" };
   }
 

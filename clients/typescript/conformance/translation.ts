@@ -31,6 +31,7 @@ export function lockOf(command: Json): LockOptions {
     maxHolders: number(command.maxHolders),
     holdAtLeast: number(command.holdAtLeastMs),
     lockDelay: number(command.lockDelayMs),
+    renew: command.renew !== false,
     ...grantOptions(command),
     // Cases do not wait by default.
     wait: number(command.waitMs) ?? 0,

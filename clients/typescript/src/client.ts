@@ -31,7 +31,7 @@ import { begin } from "./idempotency/claim.js";
 import { idempotent } from "./idempotency/idempotent.js";
 import { KeepAlive } from "./lease/keep-alive.js";
 import { BackgroundTasks } from "./lease/pending-grant.js";
-import { type AcquiredLock, acquire } from "./lock.js";
+import { type AcquiredLock, acquire, adopt } from "./lock.js";
 import { acquireAll, type LockGroup } from "./lock-group.js";
 import { resolveSettings, type Settings, settingsFromEnv } from "./settings.js";
 import { RpcClient } from "./transport/rpc-client.js";
@@ -40,14 +40,15 @@ import type {
   CallOptions,
   Claim,
   ClaimRequest,
-  HeldLock,
-  HeldLockGroup,
+  FixedLock,
   IdempotentRequest,
   IdempotentResult,
   Leader,
   LeaderWork,
   LeadOptions,
   LockAllOptions,
+  LockFor,
+  LockGroupFor,
   LockOptions,
   LockResource,
   ObserveOptions,
@@ -82,7 +83,7 @@ export class Claimlock implements AsyncDisposable {
     const closing = new Cancellation();
     const background = new BackgroundTasks();
     const lateWrites = new LateWrites(background, closing, rpc.settings.callTimeout);
-    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background, closing, lateWrites };
+    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background, closing, closed: new Cancellation(), lateWrites };
   }
 
   /**
@@ -131,12 +132,15 @@ export class Claimlock implements AsyncDisposable {
 
   /**
    * Acquires a lock without waiting, or returns undefined if it is held. The lock is renewed until it is released or
-   * left.
+   * left, unless `renew` is false.
    *
    * @throws LeaseLost if the supplied token is spent.
    * @throws ClaimlockError if the request fails. An undelivered grant is rolled back in the background.
    */
-  async tryLock(resource: string, options: TryLockOptions = {}): Promise<HeldLock | undefined> {
+  async tryLock<Renew extends boolean = boolean>(
+    resource: string,
+    options: TryLockOptions<Renew> = {},
+  ): Promise<LockFor<Renew> | undefined> {
     const acquired = await acquire(this.#context, resource, { ...options, wait: 0 });
     return acquired instanceof LockHeld ? undefined : acquired;
   }
@@ -149,8 +153,19 @@ export class Claimlock implements AsyncDisposable {
    * @throws LeaseLost if the supplied token is spent.
    * @throws ClaimlockError if the request fails. An undelivered grant is rolled back in the background.
    */
-  lock(resource: string, options: LockOptions = {}): Promise<HeldLock> {
+  lock<Renew extends boolean = boolean>(resource: string, options: LockOptions<Renew> = {}): Promise<LockFor<Renew>> {
     return this.#acquire(resource, options);
+  }
+
+  /**
+   * Takes over the lock of a ticket from {@link FixedLock.handOver}, and renews it. Every caller with the ticket
+   * succeeds, so deduplicate the message that carries it first.
+   *
+   * @throws LeaseLost if the lock has expired or was released.
+   * @throws ClaimlockError if the ticket is malformed or the request fails. The lock is not released.
+   */
+  adoptLock(ticket: string, options: CallOptions = {}): Promise<FixedLock> {
+    return adopt(this.#context, ticket, options);
   }
 
   /**
@@ -165,22 +180,29 @@ export class Claimlock implements AsyncDisposable {
    * @throws ClaimlockError if the request fails. The work is not started.
    * @throws any error from the work.
    */
-  async withLock<T>(resource: string, options: LockOptions, work: (lock: HeldLock) => Promise<T> | T): Promise<T> {
+  async withLock<T, Renew extends boolean = boolean>(
+    resource: string,
+    options: LockOptions<Renew>,
+    work: (lock: LockFor<Renew>) => Promise<T> | T,
+  ): Promise<T> {
     checkWork(work);
     const lock = await this.#acquire(resource, options);
     return this.#runLocked(lock, options, () => work(lock));
   }
 
-  /** Acquires 1 to 64 locks like {@link lock}, one at a time in byte order. On failure, releases all of them. */
-  lockAll(resources: readonly LockResource[], options: LockAllOptions = {}): Promise<HeldLockGroup> {
+  /** Acquires up to 1,000 locks like {@link lock}, one at a time in byte order. On failure, releases all of them. */
+  lockAll<Renew extends boolean = boolean>(
+    resources: readonly LockResource[],
+    options: LockAllOptions<Renew> = {},
+  ): Promise<LockGroupFor<Renew>> {
     return acquireAll(this.#context, resources, options);
   }
 
   /** Acquires locks like {@link lockAll}, and runs `work` like {@link withLock}. */
-  async withLockAll<T>(
+  async withLockAll<T, Renew extends boolean = boolean>(
     resources: readonly LockResource[],
-    options: LockAllOptions,
-    work: (group: HeldLockGroup) => Promise<T> | T,
+    options: LockAllOptions<Renew>,
+    work: (group: LockGroupFor<Renew>) => Promise<T> | T,
   ): Promise<T> {
     checkWork(work);
     const group = await acquireAll(this.#context, resources, options);
@@ -209,7 +231,7 @@ export class Claimlock implements AsyncDisposable {
 
   async #runLocked<T>(lock: AcquiredLock | LockGroup, { signal }: CallOptions, work: () => Promise<T> | T): Promise<T> {
     if (signal?.aborted) {
-      this.#context.background.run(() => lock.release());
+      this.#context.background.run(() => lock.sendRelease());
       throw new Cancelled(signal.reason, { nothingHappened: true });
     }
     const unlisten = onAbort(signal, () => lock.interrupt(signal?.reason));
@@ -310,6 +332,7 @@ export class Claimlock implements AsyncDisposable {
     // The stopped work may have a result to store.
     await drain();
     keepAlive.close();
+    this.#context.closed.abort();
     rpc.close();
     await lateWrites.close();
   }

@@ -1,13 +1,15 @@
 import { inspect, types } from "node:util";
 import { create } from "@bufbuild/protobuf";
-import type { Context } from "./context.js";
+import { type Context, untilClosed } from "./context.js";
 import { Cancelled, ClaimlockError, LockHeld } from "./errors.js";
 import { CoordinationService } from "./gen/claimlock/v1/coordination_pb.js";
 import { type AcquiredLock, acquire } from "./lock.js";
 import { DRAINING } from "./transport/failure.js";
 import { clientClosed, type RpcOptions } from "./transport/rpc-client.js";
-import type { Leader, LeaderWork, LeadOptions, ObserveOptions } from "./types.js";
+import { lockName } from "./transport/wire.js";
+import type { Leader, LeaderWork, LeadOptions, LockOptions, ObserveOptions } from "./types.js";
 import { checkWork, generatorError } from "./util/check-work.js";
+import { invalid } from "./util/invalid-argument.js";
 import { onAbort } from "./util/signals.js";
 import { DeadlineTimer, now, sleep, throwIfAborted, toWire } from "./util/time.js";
 import { warnOfUnknown } from "./util/warnings.js";
@@ -19,6 +21,9 @@ const WATCH_WAIT = 15_000;
 
 export async function lead<T>(context: Context, name: string, work: LeaderWork<T>, options: LeadOptions): Promise<T> {
   checkWork(work);
+  if ((options as LockOptions).renew === false) {
+    throw invalid("renew", "an election cannot have a fixed lease; use a lock instead");
+  }
   warnOfUnknown("lead", options, ["holder", "lease", "lockDelay", "endOnClose", "grace", "signal", "onError"]);
   const { holder, lease = 15_000, lockDelay, endOnClose, grace = 30_000, signal } = options;
   toWire(grace === Infinity ? 0 : grace, "grace");
@@ -68,9 +73,9 @@ function isAbort(error: Error | undefined, signal: AbortSignal): boolean {
 }
 
 /** Returns the leader. Given a known state, first waits for it to change. */
-export async function watch({ rpc }: Context, resource: string, options: RpcOptions, known?: bigint) {
+export async function watch({ rpc }: Context, name: string, options: RpcOptions, known?: bigint) {
   const poll = known === undefined ? {} : { knownFencingToken: known, wait: toWire(WATCH_WAIT, "wait") };
-  const request = create(watchLock.input, { tenant: rpc.settings.tenant, resource, ...poll });
+  const request = create(watchLock.input, { tenant: rpc.settings.tenant, resource: lockName(name), ...poll });
   const { holder } = await rpc.call(watchLock, request, options);
   return holder === undefined ? null : { holder: holder.holder, fencingToken: holder.fencingToken };
 }
@@ -94,20 +99,16 @@ export async function* observe(context: Context, name: string, options: ObserveO
 
 /** Runs a step that the caller or `close()` can cancel. Throws fatal errors; reports others and returns undefined. */
 async function attempt<T>(
-  { closing, background }: Context,
+  context: Context,
   caller: AbortSignal | undefined,
   report: (error: unknown) => void,
   step: (stop: AbortSignal) => Promise<T>,
 ): Promise<T | undefined> {
   throwIfAborted(caller);
-  const stop = new AbortController();
-  const listeners = [caller, closing].map((signal) => onAbort(signal, () => stop.abort()));
+  const { closing } = context;
   try {
     throwIfAborted(closing);
-    const running = step(stop.signal);
-    // Makes `close()` wait for the rollback of the request that it cancels.
-    background.run(() => running);
-    return await running;
+    return await untilClosed(context, caller, step);
   } catch (error) {
     throwIfAborted(caller);
     const { kind = "", reason = "" } = error instanceof ClaimlockError ? error : {};
@@ -117,8 +118,6 @@ async function attempt<T>(
       report(error);
     }
     return undefined;
-  } finally {
-    listeners.forEach((unlisten) => void unlisten());
   }
 }
 

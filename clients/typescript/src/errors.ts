@@ -102,7 +102,7 @@ export class Cancelled extends ClaimlockError {
  *
  * - `NOT_FOUND`: the server has no record of it. It expired some time ago or never existed.
  * - `TAKEN_OVER`: it has since been granted to another holder.
- * - `RELEASED`: it was released or abandoned with this token.
+ * - `RELEASED`: it was released or abandoned with this token, or this handle was handed over.
  * - `FORCED`: an operator revoked it.
  * - `COMPLETED`: the claim is completed.
  * - `LEASE_OVER`: the server reported that the lease expired.
@@ -154,7 +154,7 @@ export interface LockHolder {
 /** The lock was still held when the wait timed out. Retry after `retryAfter` milliseconds. */
 export class LockHeld extends ClaimlockError {
   override name = "LockHeld";
-  /** The name of the held resource. */
+  /** The name of the held resource, as the caller gave it. */
   readonly resource: string;
   /** Up to ten holders. Empty if only `holdAtLeast` or `lockDelay` blocks the lock. */
   readonly holders: readonly LockHolder[];

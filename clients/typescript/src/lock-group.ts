@@ -1,65 +1,116 @@
-import type { Context } from "./context.js";
+import { type Context, untilClosed } from "./context.js";
 import { fence } from "./effects/fence.js";
 import type { Database, TransactionOptions } from "./effects/types.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import { WaitBudget } from "./lease/pending-grant.js";
 import { checkOnRead } from "./lease/renewer.js";
-import { type AcquiredLock, acquire } from "./lock.js";
-import type { CallOptions, HeldLockGroup, LockOptions, LockResource } from "./types.js";
+import { type AcquiredLock, acquire, checkFixed } from "./lock.js";
+import { lockName } from "./transport/wire.js";
+import type { CallOptions, FixedLockGroup, LockOptions, LockResource } from "./types.js";
 import { invalid } from "./util/invalid-argument.js";
-import { onAbort } from "./util/signals.js";
-import { now, throwIfAborted } from "./util/time.js";
+import { Cancellation, onAbort } from "./util/signals.js";
+import { now, sleep, throwIfAborted } from "./util/time.js";
+
+const MAX_LOCKS = 1000;
+
+/** One lock of a group, with each form of its name that the caller gave. */
+interface Member extends Pick<LockOptions, "mode" | "maxHolders"> {
+  readonly names: [string, ...string[]];
+}
 
 export async function acquireAll(context: Context, resources: readonly LockResource[], options: LockOptions) {
   const unsupported = (["token", "holdAtLeast", "mode", "maxHolders"] as const).find((name) => options[name]);
   if (unsupported !== undefined) {
     throw invalid(unsupported, "cannot be set for a whole lock group");
   }
+  const members = inByteOrder(resources);
+  const request = (signal: AbortSignal | undefined) => acquireMembers(context, members, { ...options, signal });
+  return checkFixed(options) ? untilClosed(context, options.signal, request) : request(options.signal);
+}
+
+async function acquireMembers(context: Context, members: readonly Member[], options: LockOptions): Promise<LockGroup> {
+  const isFixed = options.renew === false;
   const { end = 0 } = WaitBudget.forLock(options.wait ?? Infinity);
   const locks: AcquiredLock[] = [];
+  const fencingTokens = new Map<string, bigint>();
+  const finished = new Cancellation();
   const rollbacks: Promise<unknown>[] = [];
   const stop = new AbortController();
   const stopOn = (signal?: AbortSignal) => onAbort(signal, () => stop.abort(signal?.reason));
   const listeners = [stopOn(options.signal)];
   try {
     throwIfAborted(options.signal);
-    for (const { resource, mode, maxHolders } of inByteOrder(resources)) {
+    for (const { names, mode, maxHolders } of members) {
       const request = { ...options, mode, maxHolders, wait: Math.max(0, end - now()), signal: stop.signal };
-      const lock = await acquire(context, resource, request, { rollbacks });
+      const lock = await acquire(context, names[0], request, { rollbacks });
       if (lock instanceof LockHeld) {
         throw lock;
       }
       locks.push(lock);
       listeners.push(stopOn(lock.signal));
-      locks.forEach(({ signal }) => void signal.throwIfAborted());
+      lock.signal.throwIfAborted();
+      names.forEach((name) => void fencingTokens.set(name, lock.fencingToken));
+      if (isFixed) {
+        renewUntil(finished, lock).catch(() => {});
+      }
     }
-    return new LockGroup(locks);
+    const group = new LockGroup(locks, fencingTokens);
+    if (isFixed) {
+      await group.renew(undefined, { timeout: options.timeout, signal: stop.signal });
+    }
+    return group;
   } catch (error) {
     const loss = options.signal?.aborted ? undefined : stop.signal.reason;
-    const released = Promise.allSettled([...rollbacks, ...locks.map((lock) => lock.release())]);
+    const released = Promise.allSettled([...rollbacks, ...locks.map((lock) => lock.sendRelease())]);
     context.background.run(() => released);
     await released;
     throw loss ?? error;
   } finally {
+    finished.abort();
     listeners.forEach((unlisten) => void unlisten());
   }
 }
 
-/** Every client uses this order, which prevents deadlocks. */
-function inByteOrder(resources: readonly LockResource[]): Exclude<LockResource, string>[] {
-  if (!Array.isArray(resources) || resources.length < 1 || resources.length > 64) {
-    throw invalid("resources", "expected an array of 1 to 64 resources");
+/** Keeps a fixed lock while the rest of its group is awaited. Its signal reports a loss. Rejects once `finished` aborts. */
+async function renewUntil(finished: Cancellation, lock: AcquiredLock): Promise<void> {
+  const interval = lock.grant.renewer.lease / 3;
+  for (let last = now(); ; ) {
+    await sleep(last + interval - now(), finished);
+    last = now();
+    await lock.renew(undefined, { signal: finished }).catch(() => {});
   }
-  const entries = Array.from(resources, (entry) => (typeof entry === "string" ? { resource: entry } : { ...entry }));
-  const names = entries.map(({ resource }) => resource);
-  const index = names.findIndex((name, at) => typeof name !== "string" || names.indexOf(name) < at);
-  if (index >= 0) {
-    throw invalid("resources", `expected a unique name at index ${index}, got ${names[index]}`);
-  }
-  return entries.sort((a, b) => Buffer.compare(Buffer.from(a.resource), Buffer.from(b.resource)));
 }
 
-export class LockGroup implements HeldLockGroup {
+/** Merges repeats, and sorts by the names as sent. Every client uses this order, which prevents deadlocks. */
+function inByteOrder(resources: readonly LockResource[]): Member[] {
+  if (!Array.isArray(resources)) {
+    throw invalid("resources", "expected an array");
+  }
+  const members = new Map<string, Member>();
+  for (const [index, entry] of resources.entries()) {
+    const { resource, mode, maxHolders } = typeof entry === "string" ? { resource: entry } : { ...entry };
+    if (typeof resource !== "string") {
+      throw invalid("resources", `expected a name at index ${index}, got ${resource}`);
+    }
+    const name = lockName(resource);
+    const member = { mode: mode ?? "exclusive", maxHolders: maxHolders ?? 0 };
+    const earlier = members.get(name);
+    if (earlier === undefined) {
+      members.set(name, { ...member, names: [resource] });
+    } else if (earlier.mode === member.mode && earlier.maxHolders === member.maxHolders) {
+      earlier.names.push(resource);
+    } else {
+      throw invalid("resources", `${JSON.stringify(resource)} is repeated with different options at index ${index}`);
+    }
+  }
+  if (members.size > MAX_LOCKS) {
+    throw invalid("resources", `expected at most ${MAX_LOCKS} distinct names, got ${members.size}`);
+  }
+  // The server accepts only ASCII, in which string order is byte order.
+  return [...members].sort(([a], [b]) => (a < b ? -1 : 1)).map(([, member]) => member);
+}
+
+export class LockGroup implements FixedLockGroup {
   readonly #locks: readonly AcquiredLock[];
   readonly #controller = new AbortController();
   readonly signal: AbortSignal = this.#controller.signal;
@@ -67,14 +118,17 @@ export class LockGroup implements HeldLockGroup {
   #loss: LeaseLost | undefined;
   #isSettled = false;
 
-  constructor(locks: readonly AcquiredLock[]) {
+  constructor(locks: readonly AcquiredLock[], fencingTokens: ReadonlyMap<string, bigint>) {
     this.#locks = locks;
-    this.fencingTokens = new Map(locks.map((lock) => [lock.resource, lock.fencingToken]));
+    this.fencingTokens = fencingTokens;
     checkOnRead(this.signal, () => this.loss);
     for (const { signal } of locks) {
       signal.throwIfAborted();
       onAbort(signal, () => {
-        this.#loss ??= signal.reason;
+        if (this.#loss !== undefined) {
+          return;
+        }
+        this.#loss = signal.reason;
         this.interrupt(this.#loss);
         // Deferred, because a closing client must reach every `endOnClose` lease before it is detached.
         queueMicrotask(() => locks.forEach((lock) => void lock.leave()));
@@ -93,22 +147,39 @@ export class LockGroup implements HeldLockGroup {
 
   run<T>(work: () => Promise<T> | T): Promise<T> {
     const working = (async () => work())();
-    return Promise.race(this.#locks.map((lock) => lock.run(() => working)));
+    return Promise.race([working, ...this.#locks.map((lock) => lock.run(() => working))]);
   }
 
   interrupt(reason: unknown): void {
     this.#controller.abort(reason);
   }
 
-  async release(options?: CallOptions): Promise<void> {
+  async renew(lease?: number, options?: CallOptions): Promise<void> {
+    await this.#callAll((lock) => lock.renew(lease, options));
+    // One lock may have expired while another's renewal was pending.
+    if (this.loss !== undefined) {
+      throw this.loss;
+    }
+  }
+
+  release(options?: CallOptions): Promise<void> {
     this.#isSettled = true;
+    return this.#callAll((lock) => lock.release(options));
+  }
+
+  sendRelease(): Promise<unknown> {
+    return Promise.allSettled(this.#locks.map((lock) => lock.sendRelease()));
+  }
+
+  /** Makes a call for each lock, unless the group is lost. Waits for all of them, and prefers to throw a loss. */
+  async #callAll(call: (lock: AcquiredLock) => Promise<unknown>): Promise<void> {
     if (this.loss !== undefined) {
       throw this.loss;
     }
     const errors: unknown[] = [];
-    await Promise.all(this.#locks.map((lock) => lock.release(options).catch((error) => errors.push(error))));
+    await Promise.all(this.#locks.map((lock) => call(lock).catch((error) => errors.push(error))));
     if (errors.length > 0) {
-      throw errors.find((error) => error instanceof LeaseLost) ?? errors[0];
+      throw this.loss ?? errors.find((error) => error instanceof LeaseLost) ?? errors[0];
     }
   }
 

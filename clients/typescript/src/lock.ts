@@ -1,11 +1,12 @@
 import { create } from "@bufbuild/protobuf";
-import { type Context, detachLease, timeLeft } from "./context.js";
+import { type Context, detachLease, timeLeft, untilClosed } from "./context.js";
 import { fence, type LockGrant } from "./effects/fence.js";
 import type { Database, TransactionOptions } from "./effects/types.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import {
   CoordinationService,
   type LockAcquired,
+  LockAcquiredSchema,
   LockMode,
   ReleaseLockRequestSchema,
   RenewLockRequestSchema,
@@ -13,14 +14,18 @@ import {
   type AcquireLockRequest as WireAcquireLockRequest,
   type LockHeld as WireLockHeld,
 } from "./gen/claimlock/v1/coordination_pb.js";
-import { ManagedLease } from "./lease/keep-alive.js";
+import { lostAtClose, ManagedLease } from "./lease/keep-alive.js";
 import { afterGrant, DEFAULT_LEASE, isStale, requestWithRollback, WaitBudget } from "./lease/pending-grant.js";
-import type { Renewal } from "./lease/renewer.js";
+import { LeaseRenewer, type Renewal } from "./lease/renewer.js";
 import { newToken } from "./lease/tokens.js";
+import { formatTicket, parseTicket } from "./lock-ticket.js";
 import { toLeaseLost, unknownOutcome } from "./transport/failure.js";
+import type { RpcOptions } from "./transport/rpc-client.js";
 import { lockHolder, lockRequest } from "./transport/wire.js";
-import type { CallOptions, HeldLock, LockOptions } from "./types.js";
-import { fromWire, now } from "./util/time.js";
+import type { CallOptions, FixedLock, LockOptions } from "./types.js";
+import { invalid } from "./util/invalid-argument.js";
+import { onAbort, withAnySignal } from "./util/signals.js";
+import { fromWire, now, toWire } from "./util/time.js";
 
 const { acquireLock, renewLock, releaseLock } = CoordinationService.method;
 
@@ -34,25 +39,57 @@ export async function acquire(
   const { rpc, background } = context;
   const isTokenOurs = !options.token;
   const message = lockRequest(resource, options, rpc.settings.tenant, options.token || newToken());
-  return requestWithRollback(
-    background,
-    isTokenOurs,
-    () => requestLock(context, options, message, onOutage),
-    () => {
-      const rollback = rpc.call(releaseLock, create(ReleaseLockRequestSchema, nameOf(message)));
-      rollbacks?.push(rollback);
-      return rollback;
-    },
-  );
+  const request = (signal: AbortSignal | undefined) =>
+    requestWithRollback(
+      background,
+      isTokenOurs,
+      () => requestLock(context, resource, { ...options, signal }, message, onOutage),
+      () => {
+        const rollback = rpc.call(releaseLock, create(ReleaseLockRequestSchema, nameOf(message)));
+        rollbacks?.push(rollback);
+        return rollback;
+      },
+    );
+  return checkFixed(options) ? untilClosed(context, options.signal, request) : request(options.signal);
+}
+
+/** Returns whether the options request a fixed lease, and throws if they conflict with it. */
+export function checkFixed({ renew, lease, endOnClose }: LockOptions): boolean {
+  if (renew === false && !lease) {
+    throw invalid("lease", "required with renew: false; set it to the longest time that the work may take");
+  }
+  if (renew === false && endOnClose) {
+    throw invalid("endOnClose", "cannot be combined with renew: false, because a fixed lease outlives its connection");
+  }
+  return renew === false;
+}
+
+/** Adopts a lock by renewing it. AcquireLock could grant an expired lock anew. */
+export async function adopt(context: Context, ticket: string, options: CallOptions): Promise<AcquiredLock> {
+  const { rpc } = context;
+  const { tenant, resource, token, mode, lease } = parseTicket(ticket);
+  const message = lockRequest(resource, { mode, lease }, tenant || rpc.settings.tenant, token);
+  const sent = now();
+  const request = create(RenewLockRequestSchema, { ...nameOf(message), lease: message.lease });
+  const { outcome } = await rpc.call(renewLock, request, { timeout: options.timeout, signal: options.signal });
+  if (outcome.case !== "renewed") {
+    throw outcome.case === "lost" ? toLeaseLost(outcome.value, describeLock(resource)) : unknownOutcome("RenewLock");
+  }
+  const { leaseLeft, fencingToken } = outcome.value;
+  const granted = create(LockAcquiredSchema, { ...nameOf(message), leaseLeft, fencingToken, alreadyHeld: true });
+  const lock = new AcquiredLock(context, message, { renew: false }, granted, sent);
+  lock.signal.throwIfAborted();
+  return lock;
 }
 
 async function requestLock(
   context: Context,
+  resource: string,
   options: LockOptions,
   message: WireAcquireLockRequest,
   onOutage?: (error: Error) => void,
 ): Promise<AcquiredLock | LockHeld> {
-  const { timeout, signal, wait, endOnClose = false } = options;
+  const { timeout, signal, wait } = options;
   const waiting = WaitBudget.forLock(wait);
   let first: LockAcquired | undefined;
   for (;;) {
@@ -68,11 +105,11 @@ async function requestLock(
           break;
         }
         const granted = first === undefined ? outcome.value : { ...first, leaseLeft, waited: undefined };
-        return new AcquiredLock(context, message, endOnClose, granted, sent);
+        return new AcquiredLock(context, message, options, granted, sent);
       }
       case "held":
         if (waiting.isExhausted) {
-          return held(message.resource, outcome.value);
+          return held(resource, outcome.value);
         }
         await waiting.pause(outcome.value.retryAfter, signal);
         break;
@@ -92,17 +129,20 @@ function held(resource: string, { holders, queueLength, retryAfter }: WireLockHe
   });
 }
 
-export class AcquiredLock implements HeldLock {
+export class AcquiredLock implements FixedLock {
   readonly #context: Context;
   readonly #message: WireAcquireLockRequest;
   readonly #granted: LockAcquired;
-  readonly #lease: ManagedLease;
+  readonly #renewer: LeaseRenewer;
+  /** Undefined for a fixed lease, which never joins the keep-alive stream. */
+  readonly #managed: ManagedLease | undefined;
   #isSettled = false;
+  #isHandedOver = false;
 
   constructor(
     context: Context,
     message: WireAcquireLockRequest,
-    endOnClose: boolean,
+    { renew, endOnClose = false }: LockOptions,
     granted: LockAcquired,
     sent: number,
   ) {
@@ -110,30 +150,41 @@ export class AcquiredLock implements HeldLock {
     this.#message = { ...message, lockToken: granted.lockToken };
     this.#granted = granted;
     const { resource, lease, lockDelay } = message;
-    const name = nameOf(this.#message);
-    const { tenant, lockToken } = name;
+    const { tenant, lockToken } = this.#message;
     const label = describeLock(resource);
-    this.#lease = new ManagedLease(
-      context.keepAlive,
-      {
-        label,
-        reference: { tenant, kind: { case: "lock", value: { resource, lockToken } } },
-        lease,
-        endOnClose: endOnClose ? { delay: fromWire(lockDelay) } : undefined,
-      },
-      {
-        label,
-        lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
-        // The lease started after the time spent in the queue.
-        expiresAt: sent + fromWire(granted.waited) + fromWire(granted.leaseLeft),
-        renewableAfterExpiry: false,
-        renewImmediately: endOnClose,
-      },
-      async (limit, signal) => {
-        const renewal = create(RenewLockRequestSchema, { ...name, lease });
-        return parseRenewal(await context.rpc.call(renewLock, renewal, { timeout: timeLeft(limit), signal }), label);
-      },
-    );
+    const terms = {
+      label,
+      lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
+      // The lease started after the time spent in the queue.
+      expiresAt: sent + fromWire(granted.waited) + fromWire(granted.leaseLeft),
+      renewableAfterExpiry: false,
+      renewImmediately: endOnClose,
+    };
+    if (renew === false) {
+      const renewer = new LeaseRenewer(terms);
+      if (!renewer.stopped.aborted) {
+        const unlisten = onAbort(context.closed, () => renewer.lose(lostAtClose(label)));
+        onAbort(renewer.stopped, unlisten);
+      }
+      this.#renewer = renewer;
+    } else {
+      this.#managed = new ManagedLease(
+        context.keepAlive,
+        {
+          label,
+          reference: { tenant, kind: { case: "lock", value: { resource, lockToken } } },
+          lease,
+          endOnClose: endOnClose ? { delay: fromWire(lockDelay) } : undefined,
+        },
+        terms,
+        (limit, signal) => this.#sendRenewal(undefined, { timeout: timeLeft(limit), signal }),
+      );
+      this.#renewer = this.#managed.renewer;
+    }
+  }
+
+  get #isFixed(): boolean {
+    return this.#managed === undefined;
   }
 
   get resource(): string {
@@ -153,17 +204,17 @@ export class AcquiredLock implements HeldLock {
   }
 
   get signal(): AbortSignal {
-    return this.#lease.renewer.signal;
+    return this.#renewer.signal;
   }
 
   get loss(): LeaseLost | undefined {
-    return this.#lease.renewer.loss;
+    return this.#renewer.loss;
   }
 
   get grant(): LockGrant {
     const { tenant, fencingToken } = this.#granted;
     const { resource, mode } = this.#message;
-    return { tenant, resource, fencingToken, isShared: mode === LockMode.SHARED, renewer: this.#lease.renewer };
+    return { tenant, resource, fencingToken, isShared: mode === LockMode.SHARED, renewer: this.#renewer };
   }
 
   fence(transaction: Database, options?: TransactionOptions): Promise<void> {
@@ -173,18 +224,65 @@ export class AcquiredLock implements HeldLock {
   /** Runs work that closing the client must not leave without its lease. */
   run<T>(work: () => Promise<T> | T): Promise<T> {
     const working = (async () => work())();
-    this.#lease.work = working;
+    // The caller awaits the work or its expiry.
+    this.#renewer.keepProcessAlive();
+    if (this.#managed !== undefined) {
+      this.#managed.work = working;
+    }
     return working;
   }
 
   /** Forwards the caller's cancellation to the work. */
   interrupt(reason: unknown): void {
-    this.#lease.renewer.interrupt(reason);
+    this.#renewer.interrupt(reason);
   }
 
-  async release(options: CallOptions = {}): Promise<{ readonly freeIn: number }> {
+  async renew(lease?: number, { timeout, signal }: RpcOptions = {}): Promise<number> {
+    const renewer = this.#renewer;
+    renewer.throwIfNotHeld();
+    const sent = now();
+    try {
+      const send = (stop: AbortSignal) => this.#sendRenewal(lease, { timeout, signal: stop });
+      renewer.apply(sent, await withAnySignal([signal, renewer.stopped], send));
+    } finally {
+      // A loss during the call overrides its result.
+      renewer.throwIfNotHeld();
+    }
+    return renewer.timeLeft;
+  }
+
+  async #sendRenewal(milliseconds: number | undefined, options: CallOptions): Promise<Renewal> {
+    const lease = toWire(milliseconds, "lease") ?? this.#message.lease;
+    const request = create(RenewLockRequestSchema, { ...nameOf(this.#message), lease });
+    return parseRenewal(await this.#context.rpc.call(renewLock, request, options), describeLock(this.resource));
+  }
+
+  handOver(): string {
+    if (!this.#isFixed) {
+      throw invalid("renew", "only a lock acquired with renew: false can be handed over");
+    }
+    this.#renewer.throwIfNotHeld();
+    this.#isHandedOver = true;
+    this.leave();
+    return formatTicket({ ...this.grant, tenant: this.#granted.tenant || this.#message.tenant }, this.token);
+  }
+
+  async release(options?: CallOptions): Promise<{ readonly freeIn: number }> {
+    if (this.#isHandedOver) {
+      return { freeIn: 0 };
+    }
+    // A release would skip the lock delay. The clock covers a lock that was left, which reports no loss.
+    if (this.#isFixed && (this.loss !== undefined || this.#renewer.timeLeft === 0)) {
+      this.leave();
+      this.#renewer.throwIfNotHeld();
+    }
+    return this.sendRelease(options);
+  }
+
+  /** Releases the lock even if it is lost, which is safe if the caller never received it. */
+  async sendRelease(options?: CallOptions): Promise<{ readonly freeIn: number }> {
     const message = create(ReleaseLockRequestSchema, nameOf(this.#message));
-    this.#lease.renewer.stop();
+    this.#renewer.stop();
     try {
       const { outcome } = await this.#context.rpc.call(releaseLock, message, options);
       switch (outcome.case) {
@@ -203,8 +301,10 @@ export class AcquiredLock implements HeldLock {
   leave(): void {
     if (!this.#isSettled) {
       this.#isSettled = true;
-      this.#lease.renewer.stop();
-      detachLease(this.#context, this.#lease);
+      this.#renewer.stop();
+      if (this.#managed !== undefined) {
+        detachLease(this.#context, this.#managed);
+      }
     }
   }
 

@@ -41,7 +41,7 @@ export interface GrantOptions {
   token?: string | undefined;
   /** A human-readable name for the holder. At most 255 bytes. Default: `<hostname> pid <pid>`. */
   holder?: string | undefined;
-  /** The lease in milliseconds, renewed every third of its duration. Default: 30 s. */
+  /** The lease in milliseconds, renewed every third of its duration unless it is fixed. Default: 30 s. */
   lease?: number | undefined;
   /** The maximum wait in milliseconds. Default: 0. */
   wait?: number | undefined;
@@ -259,7 +259,9 @@ export interface IdempotentResult<T> {
 }
 
 /** Options for acquiring a lock. */
-export interface LockOptions extends GrantOptions {
+export interface LockOptions<Renew extends boolean = boolean> extends GrantOptions {
+  /** `false` makes the lease fixed: see {@link FixedLock}. It requires `lease`, and excludes `endOnClose`. */
+  renew?: Renew | undefined;
   /** The maximum wait in the FIFO queue, in milliseconds. Default: unlimited. */
   wait?: number | undefined;
   /** One `exclusive` holder or many `shared` holders. Default: `exclusive`. */
@@ -273,11 +275,14 @@ export interface LockOptions extends GrantOptions {
 }
 
 /** Options for acquiring a lock without waiting. */
-export type TryLockOptions = Omit<LockOptions, "wait">;
+export type TryLockOptions<Renew extends boolean = boolean> = Omit<LockOptions<Renew>, "wait">;
 
-/** A held lock. It is renewed until it is released or left. Import `@claimlock/client/effects` for `fence`. */
+/**
+ * A held lock. Unless its lease is fixed, it is renewed until it is released or left. Import
+ * `@claimlock/client/effects` for `fence`.
+ */
 export interface HeldLock extends AsyncDisposable {
-  /** The name of the locked resource. */
+  /** The name as sent to the server: a `utf8-sha256:` hash if it is not ASCII or has over 255 characters. */
   readonly resource: string;
   /** The holder's lock token. */
   readonly token: string;
@@ -309,18 +314,58 @@ export interface HeldLock extends AsyncDisposable {
   [Symbol.asyncDispose](): Promise<void>;
 }
 
+/**
+ * A lock with a fixed lease, which only {@link renew} extends. It outlives its handle, client and process. Once it is
+ * lost, even `release` only throws the loss, so that the lock delay applies.
+ */
+export interface FixedLock extends HeldLock {
+  /**
+   * Extends the lease to at least `lease` milliseconds from now (by default, the original lease). Returns the
+   * milliseconds left.
+   *
+   * @throws LeaseLost if the lock is no longer held, or expires during the call.
+   * @throws ClaimlockError if the request fails. The lock remains valid until it expires.
+   */
+  renew(lease?: number, options?: CallOptions): Promise<number>;
+  /**
+   * Returns a ticket for `Claimlock.adoptLock`, and ends this handle's ownership: releasing it then does nothing. The
+   * ticket contains the lock's token, so do not log it.
+   *
+   * @throws LeaseLost if the lock is no longer held.
+   */
+  handOver(): string;
+}
+
+/**
+ * {@link FixedLock} for `renew: false`, and otherwise {@link HeldLock}. Unlike overloads or a plain conditional type,
+ * the indexed access accepts a mock or subclass of the client that only provides a `HeldLock`.
+ */
+export type LockFor<Renew extends boolean> = (true extends Renew ? [HeldLock] : [FixedLock])[0];
+
+/** Like {@link LockFor}, for a lock group. */
+export type LockGroupFor<Renew extends boolean> = (true extends Renew ? [HeldLockGroup] : [FixedLockGroup])[0];
+
 /** A member of a lock group. A plain name is locked exclusively. */
 export type LockResource = string | ({ resource: string } & Pick<LockOptions, "mode" | "maxHolders">);
 
 /** Options for acquiring a lock group. `wait` is the total for all of its locks. */
-export type LockAllOptions = Omit<LockOptions, "token" | "holdAtLeast" | "mode" | "maxHolders">;
+export type LockAllOptions<Renew extends boolean = boolean> = Omit<
+  LockOptions<Renew>,
+  "token" | "holdAtLeast" | "mode" | "maxHolders"
+>;
 
 /** Locks held together. Losing one aborts `signal` and leaves the others to expire. */
 export interface HeldLockGroup extends AsyncDisposable, Pick<HeldLock, "signal" | "leave"> {
-  /** The fencing token of each resource. */
+  /** The fencing token of each resource, under its name as the caller gave it. */
   readonly fencingTokens: ReadonlyMap<string, bigint>;
   /** Releases all locks. A lost group releases none and throws its first {@link LeaseLost}. */
   release(options?: CallOptions): Promise<void>;
+}
+
+/** A lock group with fixed leases, which start in full when it is delivered. */
+export interface FixedLockGroup extends HeldLockGroup {
+  /** Renews every lock, like {@link FixedLock.renew}. */
+  renew(lease?: number, options?: CallOptions): Promise<void>;
 }
 
 /** The exclusive holder of a lock: a routing hint, not permission to act. The fencing token is the term. */

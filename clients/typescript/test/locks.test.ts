@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
-import { Claimlock, LeaseLost } from "../src/index.js";
+import { Claimlock, type HeldLock, LeaseLost } from "../src/index.js";
 import type { TestServer } from "../src/testing.js";
-import { errorOf, fired, pause, service, stall, unique } from "./support.js";
+import { errorOf, fired, pause, service, stall, unique, until } from "./support.js";
 
 describe("locks", () => {
   let running: TestServer;
@@ -26,14 +26,63 @@ describe("locks", () => {
     return lock;
   };
 
-  it("locks up to 64 resources", async () => {
-    const names = Object.freeze(["__proto__", ...Array.from({ length: 63 }, () => unique("member"))]);
+  it("locks up to 1,000 resources", async () => {
+    const names = Object.freeze(["__proto__", ...Array.from({ length: 999 }, () => unique("member"))]);
     await assert.rejects(client.lockAll([...names, "extra"]), { kind: "INVALID" });
     await assert.rejects(client.lockAll("abc" as never), { kind: "INVALID" });
     const first = await client.withLockAll(names, {}, (group) => group.fencingTokens.get("__proto__"));
     await using group = await other.lockAll(names, { wait: 0 });
     assert(first !== undefined && first < (group.fencingTokens.get("__proto__") ?? 0n));
     await assert.rejects(client.lockAll(names, { wait: 0 }), { resource: "__proto__", message: /is held;/ });
+  });
+
+  it("a fixed block that stalls past expiry does not release", async () => {
+    const [scoped, disposed] = [unique("resource"), unique("resource")];
+    const options = { lease: 1500, lockDelay: 60_000, renew: false } as const;
+    const blocks = async () => {
+      await using _lock = await client.lock(disposed, options);
+      stall(1600);
+    };
+    await assert.rejects(blocks, { reason: "NOT_RENEWED" });
+    await assert.rejects(
+      client.withLock(scoped, options, () => stall(1600)),
+      { reason: "NOT_RENEWED" },
+    );
+    assert.deepEqual([await other.tryLock(scoped), await other.tryLock(disposed)], [undefined, undefined]);
+  });
+
+  it("a block does not release a lock that it handed over", async () => {
+    const ticket = await client.withLock(unique("resource"), { lease: 60_000, renew: false }, (lock) =>
+      lock.handOver(),
+    );
+    await using adopted = await other.adoptLock(ticket);
+    await other.adoptLock(adopted.handOver()).then((next) => next.leave());
+    await adopted.release();
+    await assert.rejects(adopted.renew(), { reason: "RELEASED" });
+    assert.equal(await client.tryLock(adopted.resource), undefined);
+  });
+
+  it("close rolls back a fixed group", async () => {
+    const closing = new Claimlock({ endpoint: running.endpoint });
+    const [first, second] = [unique("a"), unique("b")];
+    await using _blocker = await client.lock(second);
+    const group = assert.rejects(closing.lockAll([first, second], { lease: 60_000, renew: false }), {
+      reason: "CLOSED",
+    });
+    await until("the first lock is held", async () => (await client.leader(first)) !== null);
+    await Promise.all([closing.close(), group]);
+    assert.equal(await client.leader(first), null);
+  });
+
+  it("mocks need no fixed locks", async () => {
+    await using held: HeldLock = await client.lock(unique("resource"));
+    const mock: Pick<Claimlock, "lock" | "withLock"> = {
+      lock: async (_resource, _options) => held,
+      withLock: async (_resource, _options, work) => work(held),
+    };
+    // @ts-expect-error Only a fixed lock can be handed over.
+    const handOver = () => mock.withLock("r", {}, (lock) => lock.handOver());
+    await assert.rejects(handOver, { kind: "INVALID" });
   });
 
   it("term end and errors at close", async () => {

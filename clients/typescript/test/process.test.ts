@@ -78,6 +78,24 @@ describe("a process", () => {
     assert.deepEqual([code, err], [0, ""]);
   });
 
+  it("exits at once and keeps a throttle", async () => {
+    const throttle = `
+      const lock = await claimlock().tryLock(${JSON.stringify(unique("throttle"))}, { lease: 86_400_000, renew: false });
+      console.log(lock !== undefined);
+      setTimeout(() => process.exit(3), 1000).unref();
+    `;
+    assert.deepEqual(await run(throttle), { code: 0, out: "true\n", err: "" });
+    assert.deepEqual(await run(throttle), { code: 0, out: "false\n", err: "" });
+  });
+
+  it("stays alive until a hung block expires", async () => {
+    const { code, out } = await run(`
+      const hang = () => new Promise(() => {});
+      await claimlock().withLock("hung", { lease: 1000, renew: false }, hang).catch((error) => console.log(error.reason));
+    `);
+    assert.deepEqual([code, out], [0, "NOT_RENEWED\n"]);
+  });
+
   it("exits while several completions are being retried", async () => {
     const { code, out, err } = await run(`
       const { startClaimlock } = await import(${JSON.stringify(`${PACKAGE}dist/src/testing.js`)});

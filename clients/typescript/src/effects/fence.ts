@@ -21,6 +21,9 @@ export async function fence(
   options: TransactionOptions = {},
 ): Promise<void> {
   const idleTimeout = wholeMilliseconds(options.idleTimeout, "idleTimeout");
+  if (locks.length === 0) {
+    return;
+  }
   for (const { tenant, resource, isShared } of locks) {
     if (isShared) {
       throw invalid("mode", `fence needs exclusive locks, but ${JSON.stringify(resource)} is shared`);
@@ -35,13 +38,15 @@ export async function fence(
   });
   await sql.execute("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE");
   for (const { tenant, resource, fencingToken, renewer } of locks) {
+    // Checking the whole group for every lock would take quadratic time.
+    const loss = renewer === locks.at(-1)?.renewer ? knownLoss() : renewer.whyNotHeld();
     const holder = {
       version: SCHEMA_VERSION,
       tenant,
       resource,
       token: String(fencingToken),
       // The database raises even a known loss, so that a caller who catches it cannot commit.
-      is_held: knownLoss() === undefined,
+      is_held: loss === undefined,
       lease_ms: Math.ceil(renewer.lease),
       idle_timeout_ms: idleTimeout,
     };

@@ -157,7 +157,7 @@ export class KeepAlive {
     const wait = (promise: unknown) => withTimeout(timeout / 2, Promise.allSettled([promise]), { keepsAlive: true });
     const stop = async (managed: ManagedLease) => {
       this.#stopping.add(managed);
-      managed.renewer.lose(closed(managed));
+      managed.renewer.lose(lostAtClose(managed.lease.label));
       if ((await wait(managed.work)) === undefined) {
         this.#stopping.delete(managed);
         await wait(this.detach(managed));
@@ -170,7 +170,7 @@ export class KeepAlive {
   close(): void {
     for (const managed of [...this.#leases]) {
       this.#remove(managed);
-      managed.renewer.lose(closed(managed));
+      managed.renewer.lose(lostAtClose(managed.lease.label));
     }
     this.#stream?.end({ by: "idle" });
     this.#reopenTimer.clear();
@@ -321,8 +321,8 @@ export class KeepAlive {
   }
 }
 
-function closed({ lease }: ManagedLease): LeaseLost {
-  return new LeaseLost("NOT_RENEWED", `${lease.label} is no longer renewed: the client was closed`);
+export function lostAtClose(label: string): LeaseLost {
+  return new LeaseLost("NOT_RENEWED", `${label} is no longer renewed: the client was closed`);
 }
 
 /** Whether the server may have ended the stream's `endOnClose` leases. */

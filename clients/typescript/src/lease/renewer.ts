@@ -1,6 +1,7 @@
 import { type ClaimlockError, LeaseLost } from "../errors.js";
 import { CompletedByHolder } from "../transport/failure.js";
-import { DeadlineTimer, now } from "../util/time.js";
+import { Cancellation } from "../util/signals.js";
+import { DeadlineTimer, now, type TimerOptions } from "../util/time.js";
 
 const MIN_RENEWAL_INTERVAL = 5;
 /** The latest time for the first renewal. It attaches the lease to the stream, which reports a loss immediately. */
@@ -24,28 +25,31 @@ export interface LeaseTerms {
 /** Sends one renewal, with `limit` as the deadline. */
 export type Renew = (limit: number, stopped: AbortSignal) => Promise<Renewal | ClaimlockError>;
 
-/** Renews a lease every third of its duration until stopped, and signals its loss. */
+/** Renews a lease every third of its duration until stopped, and signals its loss. A fixed lease has no `renew`. */
 export class LeaseRenewer {
+  /** Aborts when the lease is lost for good, or this process ends it. */
+  readonly stopped = new Cancellation();
   readonly #terms: LeaseTerms;
-  readonly #renew: Renew;
+  readonly #renew: Renew | undefined;
   #controller: AbortController | undefined;
   readonly #timer: DeadlineTimer;
+  readonly #timerOptions: TimerOptions;
   #expiresAt: number;
   #next: number;
   #renewing: AbortController | undefined;
-  #isStopped = false;
   /** Set while the lease is considered lost. A claim can recover. */
   #loss: LeaseLost | undefined;
   /** When the stream of an `endOnClose` lease broke. Cleared by a later renewal. */
   #disconnectedAt: number | undefined;
 
-  constructor(terms: LeaseTerms, renew: Renew) {
+  constructor(terms: LeaseTerms, renew?: Renew) {
     this.#terms = terms;
     this.#renew = renew;
     this.#expiresAt = terms.expiresAt;
     this.#next = now() + (terms.renewImmediately ? 0 : Math.min(this.#interval(), FIRST_RENEWAL));
-    // A held lease keeps the process alive.
-    this.#timer = new DeadlineTimer({ keepsAlive: true }, () => this.#tick());
+    // A renewed lease keeps the process alive. A fixed one outlives it.
+    this.#timerOptions = { keepsAlive: renew !== undefined };
+    this.#timer = new DeadlineTimer(this.#timerOptions, () => this.#tick());
     this.#tick();
   }
 
@@ -75,12 +79,43 @@ export class LeaseRenewer {
     return this.#terms.lease;
   }
 
+  /** The milliseconds until the local expiry. */
+  get timeLeft(): number {
+    return Math.max(0, this.#expiresAt - now());
+  }
+
   /** Like {@link loss}, but also covers a lease that this process has ended. */
   whyNotHeld(): LeaseLost | undefined {
-    if (this.loss === undefined && this.#isStopped) {
+    if (this.loss === undefined && this.stopped.aborted) {
       return new LeaseLost("RELEASED", `${this.#terms.label} is no longer held by this process`);
     }
     return this.#loss;
+  }
+
+  throwIfNotHeld(): void {
+    const loss = this.whyNotHeld();
+    if (loss !== undefined) {
+      throw loss;
+    }
+  }
+
+  /** Keeps the process alive until the lease ends, even if it is fixed. */
+  keepProcessAlive(): void {
+    if (!this.#timerOptions.keepsAlive) {
+      this.#timerOptions.keepsAlive = true;
+      this.#tick();
+    }
+  }
+
+  /** Applies a renewal that the application sent. */
+  apply(sent: number, renewal: Renewal): void {
+    if (renewal instanceof LeaseLost) {
+      this.checkExpiry();
+      this.lose(renewal);
+    } else if (this.#disconnectedAt === undefined) {
+      // After a disconnect, only a renewal on a new stream saves an `endOnClose` lease.
+      this.#extend(sent, renewal.leaseLeft);
+    }
   }
 
   /** Aborts the signal but keeps renewing. */
@@ -90,13 +125,13 @@ export class LeaseRenewer {
 
   /** Stops renewals and loss notifications. */
   stop(): void {
-    this.#isStopped = true;
+    this.stopped.abort();
     this.#timer.clear();
     this.#renewing?.abort();
   }
 
   lose(loss: LeaseLost): void {
-    if (!this.#isStopped) {
+    if (!this.stopped.aborted) {
       this.#loss = loss;
       this.stop();
       if (!(loss instanceof CompletedByHolder)) {
@@ -118,7 +153,7 @@ export class LeaseRenewer {
   }
 
   checkExpiry(): void {
-    if (this.#isStopped || this.#loss !== undefined || now() < this.#expiresAt) {
+    if (this.stopped.aborted || this.#loss !== undefined || now() < this.#expiresAt) {
       return;
     }
     const { label } = this.#terms;
@@ -138,30 +173,30 @@ export class LeaseRenewer {
 
   #tick(): void {
     this.checkExpiry();
-    if (this.#isStopped) {
+    if (this.stopped.aborted) {
       return;
     }
-    if (this.#renewing === undefined && now() >= this.#next) {
-      void this.#runRenewal();
+    if (this.#renew !== undefined && this.#renewing === undefined && now() >= this.#next) {
+      void this.#runRenewal(this.#renew);
     }
     this.#timer.set(
       Math.min(
-        this.#renewing === undefined ? this.#next : Infinity,
+        this.#renew !== undefined && this.#renewing === undefined ? this.#next : Infinity,
         this.#loss === undefined ? this.#expiresAt : Infinity,
       ),
     );
   }
 
-  async #runRenewal(): Promise<void> {
+  async #runRenewal(renew: Renew): Promise<void> {
     const sent = now();
     // Only a claim is renewed after expiry. It gets a full lease as its timeout.
     const limit = this.#expiresAt > sent ? this.#expiresAt : sent + this.#terms.lease;
     this.#next = sent + this.#interval();
     this.#renewing = new AbortController();
-    const result = await this.#renew(limit, this.#renewing.signal).catch((error: ClaimlockError) => error);
+    const result = await renew(limit, this.#renewing.signal).catch((error: ClaimlockError) => error);
     this.#renewing?.abort("the fallback is no longer needed");
     this.#renewing = undefined;
-    if (this.#isStopped) {
+    if (this.stopped.aborted) {
       return;
     }
     if (result instanceof LeaseLost) {

@@ -5,7 +5,7 @@ import { isObservable, lastValueFrom } from "rxjs";
 import { Claimlock } from "../client.js";
 import { LockHeld } from "../errors.js";
 import { PROBLEM_BASE, type ProblemBody, problem } from "../http/problem.js";
-import type { HeldLock, LockOptions, TryLockOptions } from "../types.js";
+import type { HeldLock, LockFor, LockOptions, TryLockOptions } from "../types.js";
 import { shared } from "../util/copies.js";
 import { type Handler, observed, standIn } from "./entry.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
@@ -20,7 +20,10 @@ export class ClaimlockLocks {
   }
 
   /** Acquires a lock without waiting, or returns undefined if it is held. */
-  tryLock(resource: string, options?: TryLockOptions): Promise<HeldLock | undefined> {
+  tryLock<Renew extends boolean = boolean>(
+    resource: string,
+    options?: TryLockOptions<Renew>,
+  ): Promise<LockFor<Renew> | undefined> {
     return this.#client.tryLock(resource, options);
   }
 
@@ -29,7 +32,7 @@ export class ClaimlockLocks {
    *
    * @throws LockHeld if the wait times out.
    */
-  lock(resource: string, options?: LockOptions): Promise<HeldLock> {
+  lock<Renew extends boolean = boolean>(resource: string, options?: LockOptions<Renew>): Promise<LockFor<Renew>> {
     return this.#client.lock(resource, options);
   }
 
@@ -39,7 +42,11 @@ export class ClaimlockLocks {
    * @throws LockHeld if the wait times out. The work is not started.
    * @throws LeaseLost as soon as the lock is lost. The work may still be running.
    */
-  withLock<T>(resource: string, options: LockOptions, work: (lock: HeldLock) => Promise<T> | T): Promise<T> {
+  withLock<T, Renew extends boolean = boolean>(
+    resource: string,
+    options: LockOptions<Renew>,
+    work: (lock: LockFor<Renew>) => Promise<T> | T,
+  ): Promise<T> {
     return this.#client.withLock(resource, options, (lock) => held.run(lock, () => work(lock)));
   }
 }
@@ -60,7 +67,8 @@ const LOCKS = "__claimlockLocks";
 /**
  * Runs a method under a distributed lock, which is passed as an extra last argument and available from
  * {@link currentLock}. The decorated method always returns a promise. An Observable is subscribed to immediately and
- * holds the lock until it completes; the promise resolves to its last value.
+ * holds the lock until it completes; the promise resolves to its last value. With `renew: false`, the lock is a
+ * `FixedLock`.
  *
  * @param resource A function of the arguments, or a template: `{0}` is the first argument, `{0.id}` is its `id`, and
  *   `{id}` is the `id` of the first argument that has one.

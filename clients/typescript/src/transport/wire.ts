@@ -1,3 +1,4 @@
+import { createHash } from "node:crypto";
 import { hostname } from "node:os";
 import { types } from "node:util";
 import { create } from "@bufbuild/protobuf";
@@ -21,7 +22,7 @@ import { warnOfUnknown } from "../util/warnings.js";
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
 const GRANT_OPTIONS = ["token", "holder", "lease", "wait", "endOnClose", "timeout", "signal"];
-const LOCK_OPTIONS = [...GRANT_OPTIONS, "mode", "maxHolders", "holdAtLeast", "lockDelay"];
+const LOCK_OPTIONS = [...GRANT_OPTIONS, "mode", "maxHolders", "holdAtLeast", "lockDelay", "renew"];
 const CLAIM_OPTIONS = GRANT_OPTIONS.concat(
   ["key", "scope", "operation", "json", "jsonBody", "body", "fingerprint"],
   ["retention", "responseRetention", "onLeaseOver", "disconnected"],
@@ -56,6 +57,15 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
   };
 }
 
+/** The name to send. Every client hashes the same names, so that they agree on the lock and its `fence` row. */
+export function lockName(name: string): string {
+  // An empty name, a control character or an unpaired surrogate is left for the server to refuse.
+  if (/^[ -~]{0,255}$/.test(name) || /[\p{Cc}\p{Cs}]/u.test(name)) {
+    return name;
+  }
+  return `utf8-sha256:${createHash("sha256").update(name).digest("hex")}`;
+}
+
 /** Builds the protobuf request, except for `wait`. */
 export function lockRequest(
   resource: string,
@@ -66,7 +76,7 @@ export function lockRequest(
   warnOfUnknown("lock", options, LOCK_OPTIONS);
   return create(WireAcquireLockRequestSchema, {
     tenant,
-    resource,
+    resource: lockName(resource),
     lockToken: token,
     holder: options.holder || DEFAULT_HOLDER,
     lease: toWire(options.lease, "lease"),

@@ -34,3 +34,22 @@ export function onAbort(signal: Signal | undefined, aborted: () => void): () => 
   signal.addEventListener("abort", aborted, { once: true });
   return () => signal.removeEventListener("abort", aborted);
 }
+
+/** Runs `step` with a signal that aborts as soon as one of `signals` does. */
+export async function withAnySignal<T>(
+  signals: readonly (Signal | undefined)[],
+  step: (stop: AbortSignal) => Promise<T>,
+): Promise<T> {
+  const stop = new AbortController();
+  const listeners = signals.map((signal) => {
+    if (signal?.aborted) {
+      stop.abort(signal.reason);
+    }
+    return onAbort(signal, () => stop.abort(signal?.reason));
+  });
+  try {
+    return await step(stop.signal);
+  } finally {
+    listeners.forEach((unlisten) => void unlisten());
+  }
+}

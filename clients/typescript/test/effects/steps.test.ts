@@ -120,12 +120,26 @@ test("a leader fences only during its term", async () => {
 });
 
 test("a group fences every lock", async () => {
+  await w.client.withLockAll([], {}, fenced);
   await using group = await w.client.lockAll(["b", "a"]);
   await fenced(group);
   const { rows } = await pool.query("SELECT * FROM claimlock_fences WHERE resource IN ('a', 'b')");
   assert.deepEqual(new Map(rows.map((row) => [row.resource, BigInt(row.token)])), group.fencingTokens);
   await pool.query("UPDATE claimlock_fences SET token = token + 1 WHERE resource = 'b'");
   await assert.rejects(fenced(group), LeaseLost);
+});
+
+test("both forms of a name and an adopted lock share a fence", async () => {
+  const lock = await w.client.lock("digest:Zoë", { lease: 60_000, renew: false });
+  await fenced(lock);
+  const adopted = await w.client.adoptLock(lock.handOver());
+  await assert.rejects(fenced(lock), { reason: "RELEASED" });
+  await fenced(adopted);
+  await adopted.release();
+  await using hashed = await w.client.lock(lock.resource);
+  await fenced(hashed);
+  const { rows } = await pool.query("SELECT resource, token FROM claimlock_fences WHERE resource ~ '^(utf8|digest)'");
+  assert.deepEqual(rows, [{ resource: hashed.resource, token: String(hashed.fencingToken) }]);
 });
 
 test("fence refuses shared locks", async () => {

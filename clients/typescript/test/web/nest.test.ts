@@ -34,7 +34,7 @@ import { type AbstractHttpAdapter, NestFactory } from "@nestjs/core";
 import { ExpressAdapter } from "@nestjs/platform-express";
 import { FastifyAdapter } from "@nestjs/platform-fastify";
 import { from, map } from "rxjs";
-import { type HeldLock, NoEffect } from "../../src/index.js";
+import { type FixedLock, type HeldLock, NoEffect } from "../../src/index.js";
 import {
   BadOptions,
   ClaimlockLocks,
@@ -385,6 +385,20 @@ describe("@Locked()", () => {
     await free?.release();
     await close();
     assert.equal(currentLock(), undefined);
+  });
+
+  test("takes a fixed lease", async () => {
+    @Injectable()
+    class Stock {
+      @Locked("fixed", { lease: 1000, renew: false })
+      async count(lock?: FixedLock): Promise<void> {
+        assert(((await lock?.renew(2000)) ?? 0) > 1000);
+        await new Promise(() => {});
+      }
+    }
+    const { service, close } = await locked(Stock);
+    await assert.rejects(service.count(), { reason: "NOT_RENEWED" });
+    await close();
   });
 
   test("runs one call at a time", async () => {
