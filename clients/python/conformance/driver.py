@@ -124,6 +124,7 @@ def lock_of(command: Command) -> claimlock.LockRequest:
         token=command.get("token"),
         holder=command.get("holder"),
         lease=seconds(command, "leaseMs"),
+        renew=command.get("renew", True),
         mode=claimlock.LockMode(command.get("mode", "EXCLUSIVE")),
         max_holders=command.get("maxHolders", 0),
         hold_at_least=seconds(command, "holdAtLeastMs"),
@@ -133,6 +134,8 @@ def lock_of(command: Command) -> claimlock.LockRequest:
 
 
 def acquire(client: Any, command: Command, wait: float | None) -> Any:
+    if "ticket" in command:
+        return client.adopt_lock(command["ticket"])
     if "resources" in command:
         return client.lock_all([lock_of(command | each) for each in command["resources"]], wait=wait or 0.0)
     return client.acquire(lock_of(command), wait=wait)
@@ -143,6 +146,8 @@ def leader_of(leader: claimlock.Leader | None) -> Answer:
 
 
 def election_of(command: Command) -> dict[str, Any]:
+    if not command.get("renew", True):
+        raise Refused("INVALID", "lead has no renew option")
     names = {"lease": "leaseMs", "lock_delay": "lockDelayMs", "grace": "graceMs"}
     options = {name: seconds(command, field) for name, field in names.items() if field in command}
     return options | {"on_error": lambda error: say({"event": "error", "of": command["as"], **failed(error)})}
@@ -150,6 +155,10 @@ def election_of(command: Command) -> dict[str, Any]:
 
 def ms(value: float) -> int:
     return round(value * 1000)
+
+
+def renewed(lease_left: float | None) -> Answer:
+    return {"outcome": "renewed"} | ({} if lease_left is None else {"leaseLeftMs": ms(lease_left)})
 
 
 def attempted(attempt: outcome.Attempt[Any]) -> Answer:
@@ -246,6 +255,12 @@ class Driver:
     def do_linger(self, command: Command) -> Any:
         self.lingering.add(self.works[command["of"]])
         return {}
+
+    def do_handOver(self, command: Command) -> Any:
+        try:
+            return {"ticket": self.handle(command).hand_over()}
+        except claimlock.LeaseLost as lost:
+            return {"outcome": "lost", "reason": lost.loss.reason.value}
 
     def acquired(self, command: Command, lock: Any) -> Answer:
         self.held[command["as"]] = lock
@@ -432,7 +447,7 @@ class AsyncDriver(Driver):
     async def do_lock(self, command: Command) -> Answer:
         return await self.lock(command, seconds(command, "waitMs"))
 
-    do_lockAll = do_lock
+    do_lockAll = do_adopt = do_lock
 
     async def do_lead(self, command: Command) -> Answer:
         async def work(token: int) -> None:
@@ -466,6 +481,15 @@ class AsyncDriver(Driver):
         except claimlock.LeaseLost as lost:
             return {"outcome": "lost", "reason": lost.loss.reason.value}
         return self.acquired(command, lock)
+
+    async def do_renew(self, command: Command) -> Answer:
+        try:
+            return renewed(await self.handle(command).renew(seconds(command, "leaseMs")))
+        except claimlock.LeaseLost as lost:
+            return {"outcome": "lost", "reason": lost.loss.reason.value}
+
+    async def do_handOver(self, command: Command) -> Answer:
+        return super().do_handOver(command)
 
     async def do_release(self, command: Command) -> Answer:
         try:
@@ -693,7 +717,7 @@ class SyncDriver(Driver):
     def do_lock(self, command: Command) -> Answer:
         return self.lock(command, seconds(command, "waitMs"))
 
-    do_lockAll = do_lock
+    do_lockAll = do_adopt = do_lock
 
     def do_lead(self, command: Command) -> Answer:
         def work(token: int, cancelled: threading.Event) -> None:
@@ -729,6 +753,12 @@ class SyncDriver(Driver):
         except claimlock.LeaseLost as lost:
             return {"outcome": "lost", "reason": lost.loss.reason.value}
         return self.acquired(command, lock)
+
+    def do_renew(self, command: Command) -> Answer:
+        try:
+            return renewed(self.handle(command).renew(seconds(command, "leaseMs")))
+        except claimlock.LeaseLost as lost:
+            return {"outcome": "lost", "reason": lost.loss.reason.value}
 
     def do_release(self, command: Command) -> Answer:
         try:

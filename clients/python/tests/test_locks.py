@@ -7,6 +7,7 @@ import gc
 import sys
 import threading
 import time
+from datetime import timedelta
 
 import pytest
 
@@ -260,13 +261,15 @@ def test_waiters_do_not_leak(claimlock_client: Claimlock, name: str) -> None:
     eventually(lambda: not core.held and not core._background)
 
 
-def test_group_block_and_size_limit(claimlock_client: Claimlock, name: str) -> None:
-    names = [f"{name}-{n}" for n in range(65)]
-    with pytest.raises(ValueError, match="got 65"):
-        claimlock_client.lock_all(names)
-    with claimlock_client.lock_all(names[:64], lease=60) as group:
-        assert len(group.fencing_tokens) == 64
-    assert claimlock_client.try_lock(names[0])
+def test_group_options_apply_to_names(claimlock_client: Claimlock, name: str) -> None:
+    repeats = [name, LockRequest(name, lease=timedelta(minutes=1), mode=LockMode.SHARED)]
+    with claimlock_client.lock_all(repeats, lease=60, mode=LockMode.SHARED):
+        assert claimlock_client.try_lock(name, mode=LockMode.SHARED)
+
+
+def test_unencodable_name(claimlock_client: Claimlock) -> None:
+    with pytest.raises(ValueError, match="cannot be encoded as UTF-8"):
+        claimlock_client.try_lock("\ud800")
 
 
 def test_lead_resigns_on_exit(claimlock_client: Claimlock, name: str) -> None:

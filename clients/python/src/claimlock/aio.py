@@ -166,6 +166,7 @@ class AsyncClaimlock:
         token: str | None = None,
         holder: str | None = None,
         lease: Duration | None = None,
+        renew: bool = True,
         mode: LockMode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
@@ -180,6 +181,7 @@ class AsyncClaimlock:
             token=token,
             holder=holder,
             lease=lease,
+            renew=renew,
             mode=mode,
             max_holders=max_holders,
             hold_at_least=hold_at_least,
@@ -200,6 +202,7 @@ class AsyncClaimlock:
         token: str | None = None,
         holder: str | None = None,
         lease: Duration | None = None,
+        renew: bool = True,
         mode: LockMode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
@@ -219,6 +222,7 @@ class AsyncClaimlock:
             token=token,
             holder=holder,
             lease=lease,
+            renew=renew,
             mode=mode,
             max_holders=max_holders,
             hold_at_least=hold_at_least,
@@ -234,6 +238,14 @@ class AsyncClaimlock:
         async def held() -> AsyncHeldLock:
             ref = await self._core.wait(lambda: self._core.acquire(lock, wait))
             return AsyncHeldLock(self._core, ref, cancel_on_loss)
+
+        return LockContext(held)
+
+    def adopt_lock(self, ticket: str, *, cancel_on_loss: bool = True) -> LockContext:
+        """Takes over a fixed lock with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.adopt_lock`."""
+
+        async def held() -> AsyncHeldLock:
+            return AsyncHeldLock(self._core, await self._core.wait(lambda: self._core.adopt(ticket)), cancel_on_loss)
 
         return LockContext(held)
 
@@ -468,12 +480,12 @@ class AsyncHeldLock:
         self._core = core
         self._ref = ref.mark_delivered()
         self._lock = ref.held
-        self._lost = AsyncLossSignal(self._lock.loss)
+        self._lost = AsyncLossSignal(self._lock.loss, [ref])
         self._canceller = CancelOnLoss(self._lock.loss) if cancel_on_loss else None
 
     @property
     def resource(self) -> str:
-        """The name of the locked resource."""
+        """The lock's name as it was sent, so the hash of a non-ASCII or long name."""
         return self._lock.resource
 
     @property
@@ -499,6 +511,14 @@ class AsyncHeldLock:
         """Rejects a stale holder's transaction; see :meth:`claimlock.HeldLock.fence`."""
         await steps.fence([self._lock], tx, idle_timeout, is_async=True)
 
+    async def renew(self, lease: Duration | None = None) -> float:
+        """Extends the lease and returns the seconds left; see :meth:`claimlock.HeldLock.renew`."""
+        return await self._core.wait(lambda: self._lock.renew(lease))
+
+    def hand_over(self) -> str:
+        """Gives up a fixed lock and returns its ticket, without a call; see :meth:`claimlock.HeldLock.hand_over`."""
+        return self._lock.hand_over()
+
     async def release(self) -> float:
         """Releases the lock and returns the remaining ``hold_at_least``; see :meth:`claimlock.HeldLock.release`."""
         return await self._core.wait(self._lock.release)
@@ -508,7 +528,7 @@ class AsyncHeldLock:
         self._lock.leave()
 
     async def __aenter__(self) -> AsyncHeldLock:
-        self._lock.is_running = True
+        self._lock.mark_running()
         if self._canceller:
             self._canceller.start()
         return self
@@ -537,14 +557,18 @@ class AsyncTerm:
 class AsyncLockGroup(group.GroupHandle):
     """Several held locks. An ``async with`` block behaves as for :class:`AsyncHeldLock`."""
 
-    def __init__(self, core: Core, refs: list[HandleRef[LockCore]], cancel_on_loss: bool) -> None:
+    def __init__(self, core: Core, refs: group.Refs, cancel_on_loss: bool) -> None:
         super().__init__(core, refs)
-        self.lost = AsyncLossSignal(self._group)
+        self.lost = AsyncLossSignal(self._group, self._refs)
         self._canceller = CancelOnLoss(self._group) if cancel_on_loss else None
 
     async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
         await steps.fence(self._group.locks, tx, idle_timeout, is_async=True)
+
+    async def renew(self, lease: Duration | None = None) -> None:
+        """Extends the lease of every lock; see :meth:`claimlock.HeldLock.renew`."""
+        await self._core.wait(lambda: self._group.renew(lease))
 
     async def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
@@ -552,7 +576,7 @@ class AsyncLockGroup(group.GroupHandle):
 
     async def __aenter__(self) -> AsyncLockGroup:
         for lock in self._group.locks:
-            lock.is_running = True
+            lock.mark_running()
         if self._canceller:
             self._canceller.start()
         return self

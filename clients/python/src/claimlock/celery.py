@@ -175,6 +175,7 @@ def locked_task(
     held: Literal["retry", "skip"] = "retry",
     wait: Duration = 0.0,
     lease: Duration | None = None,
+    renew: bool = True,
     mode: LockMode | Literal["exclusive", "shared"] = LockMode.EXCLUSIVE,
     max_holders: int = 0,
     hold_at_least: Duration | None = None,
@@ -189,6 +190,8 @@ def locked_task(
         resource: the lock name: a template such as ``"account/{account}"``, or a function of the task's arguments.
         held: if the lock is held, ``"retry"`` requeues the task with the server's retry delay, and ``"skip"`` drops it.
         wait: how long to wait in the queue before ``held`` applies. Default 0. Waiting occupies a worker slot.
+        renew: ``False`` for a fixed lease, which the task can extend with ``current_lock().renew()``. The lock is
+            still released when the task ends or retries, unless it has expired or was handed over.
         lease, hold_at_least, lock_delay, mode, max_holders: see ``claimlock.LockRequest``.
         client: defaults to ``claimlock.default_client()``.
 
@@ -207,6 +210,7 @@ def locked_task(
                 call.text("resource", resource),
                 holder=secrets.token_hex(8) if held == "skip" else None,
                 lease=lease,
+                renew=renew,
                 mode=lock_mode,
                 max_holders=max_holders,
                 hold_at_least=hold_at_least,

@@ -203,6 +203,7 @@ class Claimlock:
         token: str | None = None,
         holder: str | None = None,
         lease: Duration | None = None,
+        renew: bool = True,
         mode: LockMode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
@@ -221,6 +222,7 @@ class Claimlock:
             token=token,
             holder=holder,
             lease=lease,
+            renew=renew,
             mode=mode,
             max_holders=max_holders,
             hold_at_least=hold_at_least,
@@ -241,6 +243,7 @@ class Claimlock:
         token: str | None = None,
         holder: str | None = None,
         lease: Duration | None = None,
+        renew: bool = True,
         mode: LockMode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
@@ -263,6 +266,7 @@ class Claimlock:
             token=token,
             holder=holder,
             lease=lease,
+            renew=renew,
             mode=mode,
             max_holders=max_holders,
             hold_at_least=hold_at_least,
@@ -280,11 +284,24 @@ class Claimlock:
         """
         return HeldLock(self._core, self._core.run(lambda: self._core.acquire(lock, wait)))
 
+    def adopt_lock(self, ticket: str) -> HeldLock:
+        """Takes over a fixed lock with the ticket from :meth:`HeldLock.hand_over`, and renews it once.
+
+        Every adopter of a ticket gets the same lock and fencing token, so guard against duplicate messages first.
+
+        Raises:
+            ValueError: the ticket is malformed.
+            LeaseLost: the lock has expired or was released. It is never acquired anew.
+            CallFailed: the call timed out or was rejected. The lock is not released.
+        """
+        return HeldLock(self._core, self._core.run(lambda: self._core.adopt(ticket)))
+
     def lock_all(self, resources: group.Resources, *, wait: Duration | None = None, **options: Any) -> LockGroup:
-        """Acquires 1 to 64 locks in byte order within one ``wait``. On failure, releases all and raises like ``lock``.
+        """Acquires up to 1,000 locks in order within one ``wait``. On failure, releases all and raises like ``lock``.
 
         A resource is a name or a :class:`LockRequest`, without ``token`` or ``hold_at_least``. ``options``, such as
-        ``holder`` and ``lease``, fill in the fields that it leaves unset.
+        ``holder``, ``lease`` and ``renew``, fill in the fields that it leaves unset. Repeats must have equal options.
+        Fixed leases are renewed until this call returns.
         """
         locks = group.requests(resources, options)
         return LockGroup(self._core, self._core.run(lambda: group.acquire(self._core, locks, wait)))
@@ -377,6 +394,7 @@ class Claimlock:
 
         Waits up to ``timeout`` seconds for background calls: by default two, or ten if a result is not stored yet.
         Running work, including a ``with`` block, gets the ``lost`` signal. Until it ends, its lease can only expire.
+        A lock with ``renew=False`` also gets the signal, and is left to expire.
         """
         self._core.close(timeout)
 
@@ -580,21 +598,21 @@ class Claim:
 
 
 class HeldLock:
-    """A held lock, renewed in the background until it is released.
+    """A held lock. Unless it has ``renew=False``, it is renewed in the background until it is released.
 
     Leaving its ``with`` block releases it, or raises :class:`LeaseLost` if it was lost and the block did not raise.
-    Garbage collection releases it in the background.
+    Garbage collection releases it in the background, or with ``renew=False`` leaves it to expire.
     """
 
     def __init__(self, core: Core, ref: HandleRef[LockCore]) -> None:
         self._core = core
         self._ref = ref.mark_delivered()
         self._lock = ref.held
-        self._lost = LossSignal(self._lock.loss)
+        self._lost = LossSignal(self._lock.loss, [ref])
 
     @property
     def resource(self) -> str:
-        """The name of the locked resource."""
+        """The lock's name as it was sent, so the hash of a non-ASCII or long name."""
         return self._lock.resource
 
     @property
@@ -628,11 +646,31 @@ class HeldLock:
         """
         block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
 
+    def renew(self, lease: Duration | None = None) -> float:
+        """Extends the lease to at least ``lease`` from now, by default the original one. Returns the seconds left.
+
+        Raises:
+            LeaseLost: the lock is lost, released or handed over, or it expired during the call.
+            CallFailed: the call failed. The lock stays valid until its lease expires.
+        """
+        return self._core.run(lambda: self._lock.renew(lease))
+
+    def hand_over(self) -> str:
+        """Returns a ticket for :meth:`Claimlock.adopt_lock`, without a call. Keep it secret: it holds the token.
+
+        This handle then no longer owns the lock, so :meth:`release` and the end of its block do nothing.
+
+        Raises:
+            ValueError: the lock was not acquired with ``renew=False``.
+            LeaseLost: the lock is lost, released or already handed over.
+        """
+        return self._lock.hand_over()
+
     def release(self) -> float:
         """Releases the lock. Returns the seconds for which it stays unavailable because of ``hold_at_least``.
 
         Raises:
-            LeaseLost: the lock was no longer held.
+            LeaseLost: the lock was no longer held. A lost fixed lock is not released, so its lock delay applies.
             CallFailed: the call failed. The lock may stay held until its lease expires.
         """
         return self._core.run(self._lock.release)
@@ -643,7 +681,7 @@ class HeldLock:
 
     def __enter__(self) -> HeldLock:
         transaction.warn_about_lock()
-        self._lock.is_running = True
+        self._lock.mark_running()
         return self
 
     def __exit__(
@@ -672,11 +710,15 @@ class LockGroup(group.GroupHandle):
     @property
     def lost(self) -> LossSignal:
         """Set when any lock is lost. The others are then left to expire."""
-        return LossSignal(self._group)
+        return LossSignal(self._group, self._refs)
 
     def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
         block(steps.fence(self._group.locks, tx, idle_timeout, is_async=False))
+
+    def renew(self, lease: Duration | None = None) -> None:
+        """Extends the lease of every lock; see :meth:`HeldLock.renew`."""
+        self._core.run(lambda: self._group.renew(lease))
 
     def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
@@ -685,7 +727,7 @@ class LockGroup(group.GroupHandle):
     def __enter__(self) -> LockGroup:
         transaction.warn_about_lock()
         for lock in self._group.locks:
-            lock.is_running = True
+            lock.mark_running()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -165,6 +165,7 @@ def locked(
     *,
     wait: Duration | None = None,
     lease: Duration | None = None,
+    renew: bool = True,
     mode: LockMode = LockMode.EXCLUSIVE,
     max_holders: int = 0,
     hold_at_least: Duration | None = None,
@@ -180,6 +181,8 @@ def locked(
     Args:
         resource: the lock name: a template such as ``"report-{day}"``, or a function of the arguments.
         wait: seconds to wait in the queue. 0 does not wait, and ``None`` waits indefinitely.
+        renew: ``False`` for a fixed lease, which the function can extend through ``lock_as``. The lock is still
+            released when the function ends, unless it has expired or was handed over.
         cancel_on_loss: whether to cancel an asynchronous function if the lock is lost.
         lock_as: the parameter that receives the :class:`HeldLock` or :class:`AsyncHeldLock`.
         client: a synchronous or asynchronous client. Defaults to :func:`default_client`.
@@ -199,6 +202,7 @@ def locked(
                 call.text("resource", resource),
                 holder=holder,
                 lease=lease,
+                renew=renew,
                 mode=mode,
                 max_holders=max_holders,
                 hold_at_least=hold_at_least,

@@ -121,14 +121,14 @@ class LockRequest:
     """A request to acquire a lock. Durations are seconds or timedeltas."""
 
     resource: str
-    """The lock name, 1 to 255 printable ASCII characters."""
+    """The lock name: any text without control characters. A non-ASCII or long name is sent as its hash."""
     _: KW_ONLY
     token: str | None = None
     """Identifies one acquisition; random by default. Do not share it between executions."""
     holder: str | None = None
     """A human-readable caller name, such as a host or pod. At most 255 bytes. Default ``<hostname> pid <pid>``."""
     lease: Duration | None = None
-    """How long the lock stays valid without a renewal. Renewed every third of this duration. Default 30 s."""
+    """How long the lock stays valid without a renewal. Default 30 s."""
     mode: LockMode = LockMode.EXCLUSIVE
     max_holders: int = 0
     """With ``SHARED``, the maximum number of holders, as in a semaphore. 0 means no limit."""
@@ -141,3 +141,7 @@ class LockRequest:
     time needed to stop the work, so that a disconnected holder stops before the next one starts."""
     tenant: str = ""
     """Defaults to the client's tenant."""
+    renew: bool = True
+    """Whether the lease is renewed in the background, every third of its duration. ``False`` makes it a fixed lease,
+    which needs ``lease`` and excludes ``end_on_close``. Only ``lock.renew()`` extends that, and only ``release()`` or
+    the end of a ``with`` block ends it early: it outlives its handle, its client and its process."""

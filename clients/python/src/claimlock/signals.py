@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING
 
 from .errors import Loss, LossReason
 from .request import Duration
 
 if TYPE_CHECKING:
+    from ._core.handles import HandleRef, LockCore
     from ._core.lease.loss import LossState
 
 __all__ = ["AsyncLossSignal", "LossSignal"]
 
 
 class _Signal:
-    def __init__(self, state: LossState) -> None:
+    def __init__(self, state: LossState, locks: Iterable[HandleRef[LockCore]] = ()) -> None:
         self._state = state
+        # Dropping a fixed lock stops its expiry timer, which this signal still needs.
+        self._fixed_locks = [ref for ref in locks if ref.held.is_fixed]
 
     def is_set(self) -> bool:
         """Whether the lease is currently considered lost."""

@@ -15,7 +15,7 @@ from ..errors import BadSettings, CallFailed, LeaseLost, LockHeld
 from ..request import Duration, LockRequest, Request
 from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
-from . import runtime
+from . import fixed_lock, runtime
 from .connection import Connection
 from .handles import ClaimCore, HandleRef, LockCore, release_of, rollback_request
 from .lease import acquisition
@@ -165,6 +165,7 @@ class Core:
             LockHeld: the lock is still held after the wait.
             LeaseLost: the supplied token is spent.
         """
+        fixed_lock.check_options(lock)
         connection = self.connection()
         await connection.transport.pace()
         message = wire.lock_request(lock)
@@ -197,10 +198,14 @@ class Core:
                 first.lease_left.CopyFrom(granted.lease_left)
                 first.ClearField("waited")
                 granted = first
-            return HandleRef(LockCore(connection, message, lock.end_on_close, granted, sent, is_generated))
+            kind = LockCore if lock.renew else fixed_lock.FixedLockCore
+            return HandleRef(kind(connection, message, lock.end_on_close, granted, sent, is_generated))
         if which == "lost":
             raise lease_lost(f"the lock on {lock.resource!r}", wire.loss(response.lost))
         raise _held(lock.resource, response.held)
+
+    async def adopt(self, ticket: str) -> HandleRef[LockCore]:
+        return HandleRef(await fixed_lock.adopt(self.connection(), ticket, self.settings.tenant))
 
 
 class _PendingGrant:

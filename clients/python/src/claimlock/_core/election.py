@@ -238,7 +238,7 @@ class _Term:
 class Observer(RetryLoop):
     def __init__(self, core: Core, name: str, on_error: ErrorCallback | None, stop: threading.Event | None) -> None:
         super().__init__(core, f"observing {name!r}", _MAX_WATCH_BACKOFF, on_error, stop)
-        self._message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=name)
+        self._message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=wire.lock_name(name))
 
     async def next_state(self) -> Leader | None:
         message = self._message
@@ -255,7 +255,7 @@ class Observer(RetryLoop):
 
 async def leader(core: Core, name: str) -> Leader | None:
     connection, backoff = core.connection(), Backoff()
-    message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=name)
+    message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=wire.lock_name(name))
     deadline = clock.monotonic() + connection.timeout
     unimplemented: Unimplemented | None = None
     while True:

@@ -22,6 +22,7 @@ from .lease.keep_alive import Lease, StreamRenewal
 from .lease.lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
 from .lease.loss import CLOSED, LossState, lease_lost
 from .transport import failure, wire
+from .util import clock
 
 if TYPE_CHECKING:
     from .connection import Connection
@@ -35,23 +36,21 @@ _SETTLED = Loss(LossReason.RELEASED, "its holder has already completed, released
 
 
 class HandleRef(Generic[H]):
-    """The application's reference to a claim or lock. Garbage-collecting it releases the grant in the background."""
+    """The application's reference to a claim or lock. Garbage-collecting it calls ``release_in_background``."""
 
     def __init__(self, held: H) -> None:
         self.held = held
         self.failed_steps: list[Use] = []
         """Keeps alive what the claim's ``StepLog`` refers to weakly."""
-        self._is_delivered = False
 
     def mark_delivered(self) -> HandleRef[H]:
-        """Records that the grant reached the caller, so its work may have started."""
-        self._is_delivered = True
+        self.held.mark_delivered()
         return self
 
     def __del__(self) -> None:
         # Dependencies may already be gone at interpreter shutdown.
         with contextlib.suppress(Exception):
-            self.held.dropped(self._is_delivered)
+            self.held.dropped()
 
 
 class Held:
@@ -69,19 +68,24 @@ class Held:
         self.is_settled = False
         self.is_running = False
         """Whether work is known to be running under the grant, so that closing the client must not release it."""
+        self._is_delivered = False
         self._lease: Lease | None = None
-        lease = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
-        self._lease_duration = lease
-        first = first_renewal(lease, end_on_close=delay is not None)
-        # Most grants end before their first renewal, so until then there is only a timer.
-        self._renewer: asyncio.TimerHandle | asyncio.Task[None] = connection.runtime.loop.call_at(
-            min(first, until), self._start_renewing, message, until, first, delay
-        )
+        self._lease_duration = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
+        self._renewer: asyncio.TimerHandle | asyncio.Task[None] = self._schedule(message, until, delay)
         connection.held.add(self)
 
     @property
     def connection(self) -> Connection:
         return self._connection
+
+    def mark_delivered(self) -> None:
+        """Records that the grant reached the caller, so its work may have started. Thread-safe."""
+        self._is_delivered = True
+
+    def _schedule(self, message: Any, until: float, delay: float | None) -> asyncio.TimerHandle:
+        """Most grants end before their first renewal, so until then there is only a timer."""
+        loop, first = self._connection.runtime.loop, first_renewal(self._lease_duration, end_on_close=delay is not None)
+        return loop.call_at(min(first, until), self._start_renewing, message, until, first, delay)
 
     def _start_renewing(self, message: Any, until: float, first: float, delay: float | None) -> None:
         terms = LeaseTerms(self._lease_duration, until, self._on_expiry, first)
@@ -120,10 +124,10 @@ class Held:
         """Releases or abandons the grant without waiting. A claim with a result is completed instead."""
         raise NotImplementedError
 
-    def dropped(self, was_delivered: bool) -> None:
+    def dropped(self) -> None:
         """Called when the last reference is dropped. Thread-safe and fork-safe."""
         if not self.is_settled and self.is_owner_process():
-            self._connection.runtime.post(lambda: self.release_in_background(was_delivered))
+            self._connection.runtime.post(lambda: self.release_in_background(self._is_delivered))
 
     def leave(self) -> None:
         """Stops renewing without releasing. Thread-safe."""
@@ -366,9 +370,9 @@ class ClaimCore(Held):
             return
         self._connection.call_in_background("Abandon", message)
 
-    def dropped(self, was_delivered: bool) -> None:
+    def dropped(self) -> None:
         if self._result is None:
-            super().dropped(was_delivered)
+            super().dropped()
         elif not self.is_settled and self.is_owner_process():
             self._connection.runtime.post(self._store_in_background)
 
@@ -455,6 +459,9 @@ class LockCore(Held):
     """A held lock."""
 
     _on_expiry = OnExpiry.STOP
+    is_fixed = False
+    _is_released = False
+    """Whether the holder has released the lock or handed it over."""
 
     def __init__(
         self,
@@ -480,11 +487,47 @@ class LockCore(Held):
         lock = pb.LockRef(resource=self.resource, lock_token=self._message.lock_token)
         return pb.LeaseRef(tenant=self._message.tenant, lock=lock)
 
-    async def _renew_by_call(self, deadline: float) -> Renewal:
+    def mark_running(self) -> None:
+        """Records that a ``with`` block has started. Thread-safe."""
+        self.is_running = True
+
+    def lease_error(self) -> LeaseLost | None:
+        return lease_lost(self.what, _SETTLED) if self._is_released else super().lease_error()
+
+    def raise_unless_held(self) -> None:
+        """Thread-safe."""
+        if error := self.lease_error():
+            raise error
+
+    def hand_over(self) -> str:
+        """Ends this handle's ownership, and returns the ticket. Thread-safe."""
+        raise ValueError(f"hand_over needs renew=False, but {self.what} is renewed in the background")
+
+    async def renew(self, lease: Duration | None) -> float:
+        self.check()
+        self.raise_unless_held()
+        sent = clock.monotonic()
+        call = await self.loss.race(self._renew_by_call(sent + self._connection.timeout, lease))
+        # A late response must not revive the lock.
+        self.raise_unless_held()
+        renewal = call.result()
+        if isinstance(renewal, Loss):
+            self._detach()
+            self.loss.notify(renewal)
+            raise lease_lost(self.what, renewal)
+        self._extend(sent + renewal.lease_left)
+        return max(sent + renewal.lease_left - clock.monotonic(), 0.0)
+
+    def _extend(self, until: float) -> None:
+        """Does nothing, because background renewal tracks its own expiry, which is never too late."""
+
+    async def _renew_by_call(self, deadline: float, lease: Duration | None = None) -> Renewal:
         message = pb.RenewLockRequest(
             tenant=self._message.tenant, resource=self.resource, lock_token=self._message.lock_token
         )
-        if self._message.HasField("lease"):
+        if lease is not None:
+            message.lease.CopyFrom(wire.to_wire(lease))
+        elif self._message.HasField("lease"):
             message.lease.CopyFrom(self._message.lease)
         response: pb.RenewLockResponse = await self._connection.call("RenewLock", message, deadline=deadline)
         outcome = response.WhichOneof("outcome")
@@ -510,7 +553,7 @@ class LockCore(Held):
 
     async def release(self) -> float:
         self.check()
-        message = release_of(self._message)
+        message, was_held = release_of(self._message), self.loss.loss is None
         try:
             response: pb.ReleaseLockResponse = await self._connection.call("ReleaseLock", message)
         except asyncio.CancelledError:
@@ -523,6 +566,7 @@ class LockCore(Held):
             raise self._lost(response.lost)
         if outcome is None:
             raise failure.unknown_outcome("ReleaseLock")
+        self._is_released |= was_held
         return wire.from_wire(response.released.free_in)
 
     def release_in_background(self, was_delivered: bool = True) -> None:

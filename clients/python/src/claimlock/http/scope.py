@@ -23,7 +23,7 @@ class InvalidScope(TypeError):
         )
 
 
-def normalize_scope(value: object) -> str:
+def normalize_scope(value: object, *, any_length: bool = False) -> str:
     """Returns the scope to send to the server. Raises ``InvalidScope``."""
     if isinstance(value, int) and not isinstance(value, bool):
         value = str(int(value))
@@ -37,6 +37,6 @@ def normalize_scope(value: object) -> str:
         raise InvalidScope("a stringified object")
     if value.startswith(_HASHED) or not (value.isascii() and value.isprintable()):
         return _HASHED + hashlib.sha256(value.encode(errors="surrogatepass")).hexdigest()
-    if len(value) > _MAX_LENGTH:
+    if len(value) > _MAX_LENGTH and not any_length:
         raise InvalidScope(f"more than {_MAX_LENGTH} characters")
     return value

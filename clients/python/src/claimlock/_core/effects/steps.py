@@ -135,11 +135,15 @@ class Step(Use):
 
 
 async def fence(locks: Sequence[LockCore], tx: object, idle_timeout: Duration | None, *, is_async: bool) -> None:
+    if not locks:
+        return
     holders = [lock.fence_fields() for lock in locks]
     db = Database(tx, is_async=is_async, needs_transaction=True)
     await db.query("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE", is_step=False)
-    for holder in holders:
-        lost = next(filter(None, (lock.lease_error() for lock in locks)), None)
+    for lock, holder in zip(locks, holders, strict=True):
+        # Checking the whole group before every statement would take quadratic time.
+        checked = locks if lock in (locks[0], locks[-1]) else [lock]
+        lost = next(filter(None, (each.lease_error() for each in checked)), None)
         # A known loss is sent too, so that the transaction aborts even if the caller catches the error.
         arguments = to_arguments({**holder, "is_held": lost is None}, idle_timeout_ms=idle_timeout)
         try:

@@ -139,10 +139,11 @@ class Call:
             raise TypeError(f"the {role} template {text!r} of {self.function.name} was filled with None")
         if role == "scope" and value == "":
             return ""  # The scope that all callers share.
-        if isinstance(value, str) and value.isascii() and not 0 < len(value) <= 255:
+        any_length = role == "resource"  # A long lock name is hashed when it is sent.
+        if isinstance(value, str) and value.isascii() and (not value or (len(value) > 255 and not any_length)):
             return value  # The server rejects it, and callers catch that as Invalid.
         try:
-            normalized = normalize_scope(value)
+            normalized = normalize_scope(value, any_length=any_length)
         except InvalidScope:
             shown = repr(value[:80]) if isinstance(value, str) else f"of type {type(value).__name__}"
             raise TypeError(

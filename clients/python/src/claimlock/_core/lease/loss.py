@@ -6,12 +6,15 @@ import asyncio
 import contextlib
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from ...errors import LeaseLost, Loss, LossReason
 from ...request import Duration
 from ..transport.wire import COMPLETED_BY_HOLDER, seconds
 from ..util import clock
+
+T = TypeVar("T")
 
 NOT_RENEWED = Loss(LossReason.NOT_RENEWED, "lease expired because no renewal succeeded")
 CLOSED = Loss(LossReason.RELEASED, "the client was closed")
@@ -106,6 +109,16 @@ class LossState:
             return await future
         finally:
             self.remove_callback(notify)
+
+    async def race(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Runs the work, and cancels it at a loss. Check for a loss before reading the returned future."""
+        task, lost = asyncio.ensure_future(work), asyncio.ensure_future(self.wait_async())
+        try:
+            await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            task.cancel()
+            lost.cancel()
+        return task
 
     def error(self, what: str) -> LeaseLost | None:
         """The exception to raise if the lease is lost."""

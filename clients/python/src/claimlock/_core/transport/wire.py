@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import json
 import math
 import os
 import platform
+import re
 from collections.abc import Iterable
 from datetime import datetime, timedelta, timezone
 
@@ -20,6 +22,8 @@ from ...v1 import coordination_pb2 as pb
 
 FOREVER = 10 * 365 * 24 * 3600.0
 """An effectively infinite wait in seconds, small enough not to overflow any clock."""
+_MAX_NAME_LENGTH = 255
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def seconds(duration: Duration) -> float:
@@ -93,11 +97,23 @@ def claim_request(request: Request) -> pb.ClaimRequest:
     return message
 
 
+def lock_name(name: str) -> str:
+    """The name to send. Text that the server would refuse only for its length or for not being ASCII is hashed."""
+    # protobuf also accepts bytes, and reports other types itself.
+    if not isinstance(name, str) or (name.isascii() and len(name) <= _MAX_NAME_LENGTH):
+        return name
+    try:
+        encoded = name.encode()
+    except UnicodeEncodeError:
+        raise ValueError(f"the lock name {name!r} cannot be encoded as UTF-8") from None
+    return name if _CONTROL_CHARACTER.search(name) else "utf8-sha256:" + hashlib.sha256(encoded).hexdigest()
+
+
 def lock_request(lock: LockRequest) -> pb.AcquireLockRequest:
     """Leaves the token and wait for the caller to set."""
     message = pb.AcquireLockRequest(
         tenant=lock.tenant,
-        resource=lock.resource,
+        resource=lock_name(lock.resource),
         holder=lock.holder or _default_holder(os.getpid()),
         mode=_MODES[LockMode(lock.mode)],
         max_holders=lock.max_holders,
