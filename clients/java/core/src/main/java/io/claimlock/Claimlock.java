@@ -108,6 +108,18 @@ public final class Claimlock implements AutoCloseable {
   }
 
   /**
+   * Renews a lock that was {@linkplain DistributedLock#handOver handed over}, and returns it as a
+   * fixed lock. Everyone who adopts one ticket holds the same lock, so deduplicate its message
+   * first.
+   *
+   * @throws LeaseLostException if the lock has expired or was released. It is never granted anew.
+   * @throws IllegalArgumentException if the ticket is malformed
+   */
+  public DistributedLock adoptLock(String ticket) {
+    return DistributedLock.adopt(session, ticket);
+  }
+
+  /**
    * Runs the work under a lock. The work is not interrupted if the lock is lost.
    *
    * @throws LockHeldException if someone else holds the lock
@@ -122,7 +134,10 @@ public final class Claimlock implements AutoCloseable {
     }
   }
 
-  /** Acquires all of 1 to 64 locks or none, in name order, and throws like {@link #lock}. */
+  /**
+   * Acquires all of up to 1,000 locks or none, in name order, and throws like {@link #lock}.
+   * Repeats of a name must have equal options, and are one lock.
+   */
   public LockGroup lockAll(Collection<LockOptions> locks, Duration maxWait) {
     return new LockGroup(session, locks, maxWait);
   }
@@ -201,7 +216,7 @@ public final class Claimlock implements AutoCloseable {
    * Reports all leases as lost, and gives {@linkplain Lease#markRunning running} work up to 2 s to
    * finish; after that, its lease is left to expire. Releases the other locks, abandons the other
    * claims with an unknown effect, makes a last try of what {@code callOnce} could not write, and
-   * disconnects. Takes at most the call timeout.
+   * disconnects. Takes at most the call timeout. Fixed locks are neither awaited nor released.
    */
   @Override
   public void close() {

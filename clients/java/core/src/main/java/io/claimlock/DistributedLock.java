@@ -9,6 +9,9 @@ import io.claimlock.v1.LockAcquired;
 import io.claimlock.v1.LockMode;
 import io.claimlock.v1.LockRef;
 import io.claimlock.v1.ReleaseLockRequest;
+import io.claimlock.v1.RenewLockRequest;
+import io.claimlock.v1.RenewLockResponse;
+import io.claimlock.v1.Renewed;
 import io.grpc.Context;
 import java.time.Duration;
 import java.util.List;
@@ -18,16 +21,34 @@ import java.util.UUID;
 public final class DistributedLock extends Lease implements Fenceable {
   private final AcquireLockRequest request;
   private final String tenant;
+  private final boolean isFixed;
+
+  /** Set for a fixed lock once the caller has it. Until then, a closing client releases it. */
+  private volatile boolean outlivesClient;
+
+  private volatile boolean isHandedOver;
 
   private DistributedLock(
-      Session session, AcquireLockRequest request, Renewer renewer, LockAcquired grant) {
-    super(session, renewer, request.getLockToken(), grant.getFencingToken());
+      Session session,
+      AcquireLockRequest request,
+      Renewer renewer,
+      long fencingToken,
+      String tenant,
+      boolean isFixed) {
+    super(session, renewer, request.getLockToken(), fencingToken);
     this.request = request;
-    tenant = grant.getTenant();
+    this.tenant = tenant;
+    this.isFixed = isFixed;
   }
 
+  /**
+   * Acquires a lock, or throws.
+   *
+   * @param group null, or the context of a group's acquisition, which cancels the call. The group
+   *     must {@link #deliver} its fixed locks.
+   */
   static DistributedLock acquire(
-      Session session, LockOptions options, boolean failsOnOutage, Context cancellation) {
+      Session session, LockOptions options, boolean failsOnOutage, Context group) {
     boolean isOwnToken = options.request.getLockToken().isEmpty();
     String token = isOwnToken ? UUID.randomUUID().toString() : options.request.getLockToken();
     var builder = options.request.toBuilder().setTenant(session.tenant).setLockToken(token);
@@ -39,7 +60,7 @@ public final class DistributedLock extends Lease implements Fenceable {
             wait -> request.toBuilder().setWait(wait).build(),
             session.rpc.callTimeout);
     call.failsOnOutage = failsOnOutage;
-    call.cancellation = cancellation;
+    call.cancellation = group;
     Runnable rollback =
         () -> {
           // A caller's token may belong to work that is still running.
@@ -47,22 +68,123 @@ public final class DistributedLock extends Lease implements Fenceable {
             release(session, request);
           }
         };
-    var grant = session.request(call, request.getWait(), DistributedLock::leaseLeft, rollback);
+    var grant =
+        session.request(call, request.getWait(), r -> leaseLeft(r, options.isFixed), rollback);
     AcquireLockResponse response = grant.response();
     if (!response.hasAcquired()) {
       throw response.hasHeld()
-          ? new LockHeldException(request.getResource(), response.getHeld())
+          ? new LockHeldException(options.name, response.getHeld())
           : LeaseLostException.from(response.getLost());
     }
     var renewal = renewal(request).setEndOnClose(options.endOnClose).build();
     var renewer =
         new Renewer(session, renewal, grant.clock(), Durations.nanos(request.getLockDelay()));
-    return session.hold(
-        new DistributedLock(session, request, renewer, response.getAcquired()), rollback);
+    LockAcquired acquired = response.getAcquired();
+    var lock =
+        new DistributedLock(
+            session,
+            request,
+            renewer,
+            acquired.getFencingToken(),
+            acquired.getTenant(),
+            options.isFixed);
+    lock.outlivesClient = options.isFixed && group == null;
+    return session.hold(lock, rollback);
   }
 
+  static DistributedLock adopt(Session session, String ticket) {
+    AcquireLockRequest request = LockTicket.parse(ticket, session.tenant);
+    var call = renewCall(session, request, null);
+    Renewed renewed = renewed(call.send(0, false));
+    var clock = new LeaseClock(session, call.sentAt, Durations.nanos(renewed.getLeaseLeft()));
+    var renewer = new Renewer(session, renewal(request).build(), clock, 0);
+    var lock =
+        new DistributedLock(
+            session, request, renewer, renewed.getFencingToken(), request.getTenant(), true);
+    lock.outlivesClient = true;
+    // No rollback: another worker may adopt the lock with the same ticket.
+    session.hold(lock, () -> {}).checkHeld();
+    return lock;
+  }
+
+  /** The name as it was sent, which may be a digest; see {@link LockOptions#resource}. */
   public String resource() {
     return request.getResource();
+  }
+
+  /** Renews the lock for its original lease. See {@link #renew(Duration)}. */
+  public Duration renew() {
+    return renew(null);
+  }
+
+  /**
+   * Extends the lease to at least this long from now, and returns the time left.
+   *
+   * @param lease null for the original lease
+   * @throws LeaseLostException if the lock is lost, released or handed over before the call ends
+   * @throws CallException if the call failed. The lock remains valid until it expires.
+   */
+  public Duration renew(Duration lease) {
+    checkOwned();
+    var call = renewCall(session, request, lease);
+    RenewLockResponse response;
+    try {
+      response =
+          renewer.clock.cancelOnLoss(
+              context -> {
+                call.cancellation = context;
+                return call.send(0, false);
+              });
+    } catch (CallException e) {
+      checkOwned();
+      throw e;
+    }
+    if (response.hasLost()) {
+      lose(LeaseLostException.from(response.getLost()));
+      checkOwned();
+    }
+    var left = renewed(response).getLeaseLeft();
+    renewer.clock.extend(call.sentAt, Durations.nanos(left));
+    checkOwned();
+    return Durations.fromProto(left);
+  }
+
+  /**
+   * Gives up a fixed lock without releasing it, and returns a ticket for {@link
+   * Claimlock#adoptLock}. Makes no call. Afterwards, closing or releasing this handle does nothing.
+   * The ticket contains the lock's token, so do not log it.
+   *
+   * @throws LeaseLostException if the lock was lost, released or already handed over
+   * @throws IllegalStateException if the lock has no {@link LockOptions#fixedLease}
+   */
+  public String handOver() {
+    if (!isFixed) {
+      throw new IllegalStateException("handOver requires a lock with a fixedLease");
+    }
+    // A concurrent release also stops the clock, so only one of the two takes effect.
+    synchronized (renewer.clock) {
+      checkOwned();
+      isHandedOver = true;
+      finish();
+    }
+    return LockTicket.format(tenant.isEmpty() ? request.getTenant() : tenant, request);
+  }
+
+  /** Throws {@link LeaseLostException} if the lock was lost or handed over. */
+  @Override
+  public void checkHeld() {
+    if (isHandedOver) {
+      throw new LeaseLostException(LeaseLostException.Reason.RELEASED, "the lock was handed over");
+    }
+    super.checkHeld();
+  }
+
+  /** Like {@link #checkHeld}, but also throws after a release. */
+  private void checkOwned() {
+    if (!renewer.clock.isHeld()) {
+      checkHeld();
+      throw new LeaseLostException(LeaseLostException.Reason.RELEASED, "the lock was released");
+    }
   }
 
   @Override
@@ -102,11 +224,23 @@ public final class DistributedLock extends Lease implements Fenceable {
   }
 
   /**
-   * Releases the lock, and returns what is left of its minimum hold time.
+   * Releases the lock, and returns what is left of its minimum hold time. A fixed lock that is lost
+   * is not released, so that its lock delay applies.
    *
    * @throws LeaseLostException if the lock was no longer held
    */
   public Duration release() {
+    if (outlivesClient) {
+      renewer.clock.stop();
+      if (isHandedOver) {
+        return Duration.ZERO;
+      }
+      checkHeld();
+    }
+    return releaseEvenIfLost();
+  }
+
+  Duration releaseEvenIfLost() {
     return session.end(
         () -> {
           finish();
@@ -128,13 +262,38 @@ public final class DistributedLock extends Lease implements Fenceable {
         session.inBackground(() -> release(session, request));
       }
     }
-    checkHeld();
+    if (!isHandedOver) {
+      checkHeld();
+    }
+  }
+
+  @Override
+  void start() {
+    if (outlivesClient) {
+      deliver();
+    } else if (isFixed) {
+      // Its group is still being acquired.
+      renewer.startUnary();
+    } else {
+      renewer.start();
+    }
+  }
+
+  /**
+   * Leaves a fixed lock to the caller, who may never close it, so the session forgets it once it is
+   * lost.
+   */
+  void deliver() {
+    outlivesClient = true;
+    whenLost().thenRun(this::finish);
   }
 
   @Override
   void signalClosing() {
     super.signalClosing();
-    if (isRunning) {
+    if (outlivesClient) {
+      finish();
+    } else if (isRunning) {
       // Detaches the lease from its stream, which would otherwise end an end-on-close lock.
       renewer.stop();
     }
@@ -176,11 +335,42 @@ public final class DistributedLock extends Lease implements Fenceable {
     return Durations.fromProto(response.getReleased().getFreeIn());
   }
 
-  private static com.google.protobuf.Duration leaseLeft(AcquireLockResponse response) {
+  private static Rpc.Call<RenewLockRequest, RenewLockResponse> renewCall(
+      Session session, AcquireLockRequest lock, Duration lease) {
+    var request =
+        RenewLockRequest.newBuilder()
+            .setTenant(lock.getTenant())
+            .setResource(lock.getResource())
+            .setLockToken(lock.getLockToken());
+    if (lease != null) {
+      request.setLease(Durations.toProto(lease));
+    }
+    var method = CoordinationServiceGrpc.getRenewLockMethod();
+    return session.rpc.new Call<>(method, wait -> request.build(), session.rpc.callTimeout);
+  }
+
+  private static Renewed renewed(RenewLockResponse response) {
+    if (!response.hasRenewed()) {
+      throw response.hasLost()
+          ? LeaseLostException.from(response.getLost())
+          : CallException.unknownOutcome("RenewLock");
+    }
+    return response.getRenewed();
+  }
+
+  /** The lease, counted from when the request was sent, or null if it was not granted. */
+  private static com.google.protobuf.Duration leaseLeft(
+      AcquireLockResponse response, boolean isFixed) {
     if (response.getOutcomeCase() == AcquireLockResponse.OutcomeCase.OUTCOME_NOT_SET) {
       throw CallException.unknownOutcome("AcquireLock");
     }
-    return response.hasAcquired() ? response.getAcquired().getLeaseLeft() : null;
+    if (!response.hasAcquired()) {
+      return null;
+    }
+    // No renewal would make up for the time that a fixed lock spent in the queue.
+    long waited = isFixed ? Durations.nanos(response.getAcquired().getWaited()) : 0;
+    return Durations.toProto(
+        Durations.fromProto(response.getAcquired().getLeaseLeft()).plusNanos(waited));
   }
 
   private static KeepAliveRequest.Builder renewal(AcquireLockRequest request) {

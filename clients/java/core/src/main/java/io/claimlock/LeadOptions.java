@@ -23,6 +23,9 @@ public final class LeadOptions {
     if (lock.request.getMode() == LockMode.LOCK_MODE_SHARED) {
       throw new IllegalArgumentException("an election needs an exclusive lock");
     }
+    if (lock.isFixed) {
+      throw new IllegalArgumentException("a lock in an election must not set fixedLease");
+    }
     var leased = lock.request.hasLease() ? lock : lock.lease(Duration.ofSeconds(15));
     return new LeadOptions(leased, 30 * Durations.SECOND, Election::warn);
   }

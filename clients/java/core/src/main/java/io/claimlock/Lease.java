@@ -2,7 +2,10 @@ package io.claimlock;
 
 import java.util.concurrent.CompletionStage;
 
-/** A claim or lock that the client renews in the background until it is closed. Thread-safe. */
+/**
+ * A claim or lock. Unless its lease is fixed, the client renews it in the background until it is
+ * closed. Thread-safe.
+ */
 public abstract sealed class Lease implements AutoCloseable permits Claim, DistributedLock {
   final Session session;
   final Renewer renewer;
@@ -61,6 +64,11 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
 
   @Override
   public abstract void close();
+
+  /** Called once the session has registered the lease. */
+  void start() {
+    renewer.start();
+  }
 
   /** Asks the work to stop, because the client is closing. */
   void signalClosing() {

@@ -3,9 +3,11 @@ package io.claimlock;
 import static io.claimlock.Durations.now;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import io.grpc.Context;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
+import java.util.function.Function;
 
 /** Tracks how long a lease is certain to be valid, and reports its loss. A loss is permanent. */
 final class LeaseClock {
@@ -81,12 +83,29 @@ final class LeaseClock {
     watch();
   }
 
-  synchronized CompletionStage<LeaseLostException> whenLost() {
+  CompletionStage<LeaseLostException> whenLost() {
+    return listen().minimalCompletionStage();
+  }
+
+  /** Runs a call with a context that a loss cancels. */
+  <T> T cancelOnLoss(Function<Context, T> call) {
+    var context = Context.current().fork().withCancellation();
+    var returned = new CompletableFuture<Void>();
+    // anyOf removes its listener afterwards, so a long-lived lease does not keep one for each call.
+    var unused = CompletableFuture.anyOf(listen(), returned).thenRun(context::close);
+    try {
+      return call.apply(context);
+    } finally {
+      returned.complete(null);
+    }
+  }
+
+  private synchronized CompletableFuture<LeaseLostException> listen() {
     if (whenLost == null) {
       whenLost = new CompletableFuture<>();
       watch();
     }
-    return whenLost.minimalCompletionStage();
+    return whenLost;
   }
 
   /** Notifies or sets a timer, but only if someone listens. */

@@ -1,19 +1,23 @@
 package io.claimlock;
 
+import static com.google.common.util.concurrent.Uninterruptibles.tryAcquireUninterruptibly;
 import static java.util.concurrent.CompletableFuture.runAsync;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import io.grpc.Context;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collection;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.CompletionStage;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Semaphore;
 import java.util.function.Consumer;
-import java.util.stream.Collectors;
 
 /** Locks that are held together. If one is lost, the others are left to expire. Thread-safe. */
 public final class LockGroup implements AutoCloseable, Fenceable {
@@ -23,49 +27,106 @@ public final class LockGroup implements AutoCloseable, Fenceable {
     T run(LockGroup held) throws E;
   }
 
+  private static final int MAX_LOCKS = 1000;
+  private static final int MAX_PARALLEL_CALLS = 64;
+
   private final List<DistributedLock> locks = new ArrayList<>();
+  private final Map<String, Long> fencingTokens = new HashMap<>();
+  private final CompletableFuture<LeaseLostException> firstLoss = new CompletableFuture<>();
   private LeaseLostException loss;
 
   LockGroup(Session session, Collection<LockOptions> resources, Duration maxWait) {
-    if (resources.isEmpty() || resources.size() > 64) {
-      throw new IllegalArgumentException("expected 1 to 64 resources, got " + resources.size());
-    }
-    // Valid names are ASCII, so their natural order is byte order.
-    var sorted = new TreeMap<String, LockOptions>();
-    for (LockOptions options : resources) {
-      options.checkUsableIn("a group");
-      if (sorted.put(options.request.getResource(), options) != null) {
-        throw new IllegalArgumentException("duplicate resource " + options.request.getResource());
-      }
-    }
+    Collection<LockOptions> sorted = sortedAndDistinct(resources);
     long deadline = Durations.now() + Durations.nanos(Durations.toProto(maxWait));
     var waiting = Context.current().fork().withCancellation();
+    var unused = firstLoss.thenAccept(waiting::cancel);
+    var tokens = new HashMap<String, Long>();
+    var fixed = new ArrayList<DistributedLock>();
     try {
-      for (LockOptions options : sorted.values()) {
+      for (LockOptions options : sorted) {
         var left = Duration.ofNanos(Math.max(0, deadline - Durations.now()));
-        locks.add(DistributedLock.acquire(session, options.maxWait(left), false, waiting));
-        locks.get(locks.size() - 1).whenLost().thenAccept(waiting::cancel);
-        locks.forEach(Lease::checkHeld);
+        var lock = DistributedLock.acquire(session, options.maxWait(left), false, waiting);
+        locks.add(lock);
+        lock.whenLost().thenAccept(firstLoss::complete);
+        tokens.put(lock.resource(), lock.fencingToken());
+        if (options.isFixed) {
+          fixed.add(lock);
+        }
       }
+      unused = firstLoss.thenRun(this::propagateLoss);
+      // The earlier locks have used part of their leases. The caller gets the whole of each.
+      fixed.forEach(lock -> lock.renewer.stopRenewals());
+      renewAll(fixed, null);
+      fixed.forEach(DistributedLock::deliver);
+      checkHeld();
     } catch (RuntimeException e) {
       // No work has run, so even a lost lock needs no lock delay.
-      inParallel(lock -> session.quietly(lock::release));
+      inParallel(locks, lock -> session.quietly(lock::releaseEvenIfLost)).join();
       throw waiting.cancellationCause() instanceof LeaseLostException lost
           ? new LeaseLostException(lost)
           : e;
     }
-    locks.forEach(lock -> lock.whenLost().thenRun(this::propagateLoss));
+    for (LockOptions options : resources) {
+      fencingTokens.put(options.name, tokens.get(options.request.getResource()));
+    }
   }
 
-  /** The fencing token of each resource. Tokens of different resources are not comparable. */
+  private static Collection<LockOptions> sortedAndDistinct(Collection<LockOptions> resources) {
+    // Valid names are sent as ASCII, so their natural order is byte order.
+    var sorted = new TreeMap<String, LockOptions>();
+    for (LockOptions options : resources) {
+      options.checkUsableIn("a group");
+      LockOptions earlier = sorted.put(options.request.getResource(), options);
+      if (earlier != null && !earlier.isEquivalent(options)) {
+        throw new IllegalArgumentException(
+            "duplicate resource " + options.name + " has different options");
+      }
+    }
+    if (sorted.size() > MAX_LOCKS) {
+      throw new IllegalArgumentException(
+          "expected at most " + MAX_LOCKS + " resources, got " + sorted.size());
+    }
+    return sorted.values();
+  }
+
+  /**
+   * The fencing token of each resource, by its name as given. Tokens of different resources are not
+   * comparable.
+   */
   public Map<String, Long> fencingTokens() {
-    return locks.stream().collect(Collectors.toMap(DistributedLock::resource, Lease::fencingToken));
+    return new HashMap<>(fencingTokens);
   }
 
   @Override
   public <X extends Exception> void fence(SqlExecutor<X> transaction, Duration idleTimeout)
       throws X {
-    DistributedLock.fenceAll(locks, transaction, idleTimeout);
+    if (!locks.isEmpty()) {
+      DistributedLock.fenceAll(locks, transaction, idleTimeout);
+    }
+  }
+
+  /** Renews every lock for its original lease. */
+  public void renew() {
+    renew(null);
+  }
+
+  /** Calls {@link DistributedLock#renew(Duration)} on every lock, and throws like it. */
+  public void renew(Duration lease) {
+    renewAll(locks, lease);
+  }
+
+  private void renewAll(List<DistributedLock> members, Duration lease) {
+    checkHeld();
+    try {
+      inParallel(members, lock -> lock.renew(lease)).get();
+    } catch (InterruptedException e) {
+      Thread.currentThread().interrupt();
+      throw Rpc.interrupted();
+    } catch (ExecutionException e) {
+      checkHeld();
+      throw e.getCause() instanceof RuntimeException cause ? cause : new CompletionException(e);
+    }
+    checkHeld();
   }
 
   public boolean isLost() {
@@ -81,7 +142,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
 
   /** Completes with the first loss, on a background thread. */
   public CompletionStage<LeaseLostException> whenLost() {
-    return locks.get(0).whenLost().thenApply(ignored -> propagateLoss());
+    return firstLoss.minimalCompletionStage().thenApply(ignored -> propagateLoss());
   }
 
   /** Calls {@link Lease#markRunning} on every lock. */
@@ -94,7 +155,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
   public void close() {
     propagateLoss();
     try {
-      inParallel(DistributedLock::close);
+      inParallel(locks, DistributedLock::close).join();
     } catch (CompletionException e) {
       checkHeld();
       throw e.getCause() instanceof RuntimeException cause ? cause : e;
@@ -113,10 +174,20 @@ public final class LockGroup implements AutoCloseable, Fenceable {
     return loss;
   }
 
-  /** Waits for every call, even on an interrupted thread. */
-  private void inParallel(Consumer<DistributedLock> call) {
-    var calls =
-        locks.stream().map(lock -> runAsync(() -> call.accept(lock), lock.session.listeners));
-    CompletableFuture.allOf(calls.toArray(CompletableFuture<?>[]::new)).join();
+  /**
+   * Starts a call for each lock, even on an interrupted thread. Each call occupies a thread, so
+   * their number is limited, but only briefly: in an outage, every batch would take a call timeout.
+   */
+  private static CompletableFuture<Void> inParallel(
+      List<DistributedLock> members, Consumer<DistributedLock> call) {
+    var slots = new Semaphore(MAX_PARALLEL_CALLS);
+    long limitedUntil = Durations.now() + Rpc.ATTEMPT_TIMEOUT;
+    var calls = new ArrayList<CompletableFuture<Void>>();
+    for (DistributedLock lock : members) {
+      var unused = tryAcquireUninterruptibly(slots, limitedUntil - Durations.now(), NANOSECONDS);
+      var started = runAsync(() -> call.accept(lock), lock.session.listeners);
+      calls.add(started.whenComplete((result, error) -> slots.release()));
+    }
+    return CompletableFuture.allOf(calls.toArray(CompletableFuture<?>[]::new));
   }
 }

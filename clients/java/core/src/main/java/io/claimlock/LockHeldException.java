@@ -16,6 +16,7 @@ public final class LockHeldException extends ClaimlockException {
     this.resource = resource;
   }
 
+  /** The name as it was given to {@link LockOptions#resource}. */
   public String resource() {
     return resource;
   }

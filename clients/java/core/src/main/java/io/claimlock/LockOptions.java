@@ -6,22 +6,44 @@ import java.time.Duration;
 
 /** A lock and how to acquire it. Immutable: each method returns a modified copy. */
 public final class LockOptions {
+  /** The name as the caller gave it. The request has the name as it is sent. */
+  final String name;
+
   final AcquireLockRequest request;
   final boolean endOnClose;
+  final boolean isFixed;
 
-  private LockOptions(AcquireLockRequest.Builder request, boolean endOnClose) {
+  private LockOptions(
+      String name, AcquireLockRequest.Builder request, boolean endOnClose, boolean isFixed) {
+    if (isFixed && endOnClose) {
+      throw new IllegalArgumentException("a lock must not set both fixedLease and endOnClose");
+    }
+    this.name = name;
     this.request = request.build();
     this.endOnClose = endOnClose;
+    this.isFixed = isFixed;
   }
 
-  /** Starts with a lock name of 1 to 255 printable ASCII characters. */
+  /**
+   * Starts with a lock name, which is any text without control characters. A name that is longer
+   * than 255 characters or not ASCII is sent as {@code utf8-sha256:} and its hex digest.
+   */
   public static LockOptions resource(String resource) {
-    return new LockOptions(AcquireLockRequest.newBuilder().setResource(resource), false);
+    var request = AcquireLockRequest.newBuilder().setResource(Names.ofLock(resource));
+    return new LockOptions(resource, request, false, false);
   }
 
   /** How long the lock remains valid without a renewal. Default: 30 s. */
   public LockOptions lease(Duration lease) {
     return with(request.toBuilder().setLease(Durations.toProto(lease)));
+  }
+
+  /**
+   * Sets a lease that only {@link DistributedLock#renew} extends, so that a hung holder loses the
+   * lock. Unless it is closed, the lock outlives its handle, its client and its process.
+   */
+  public LockOptions fixedLease(Duration lease) {
+    return new LockOptions(name, lease(lease).request.toBuilder(), endOnClose, true);
   }
 
   /** How long to wait in the FIFO queue, at most 1 h. Default: no wait. */
@@ -49,7 +71,7 @@ public final class LockOptions {
    * notice a break first, so also set a {@link #lockDelay} or check fencing tokens.
    */
   public LockOptions endOnClose() {
-    return new LockOptions(request.toBuilder(), true);
+    return new LockOptions(name, request.toBuilder(), true, isFixed);
   }
 
   /** A name for this caller that operators and other callers see, such as the pod's. */
@@ -69,7 +91,14 @@ public final class LockOptions {
     }
   }
 
+  /** Whether both request the same lock in the same way, under either form of its name. */
+  boolean isEquivalent(LockOptions other) {
+    return request.equals(other.request)
+        && endOnClose == other.endOnClose
+        && isFixed == other.isFixed;
+  }
+
   private LockOptions with(AcquireLockRequest.Builder changed) {
-    return new LockOptions(changed, endOnClose);
+    return new LockOptions(name, changed, endOnClose, isFixed);
   }
 }

@@ -10,10 +10,28 @@ public final class Names {
 
   /** Replaces text that is not printable ASCII with {@code utf8-sha256:} and its hex digest. */
   public static String toAscii(String text) {
-    boolean isPrintable = text.chars().allMatch(c -> c >= ' ' && c <= '~');
     // Names with unpaired surrogates could share a digest.
-    return isPrintable || !UTF_8.newEncoder().canEncode(text)
-        ? text
-        : "utf8-sha256:" + Hashing.sha256().hashString(text, UTF_8);
+    return isPrintableAscii(text) || !UTF_8.newEncoder().canEncode(text) ? text : hash(text);
+  }
+
+  /**
+   * A lock's name as it is sent. Unlike {@link #toAscii}, leaves control characters to the server.
+   */
+  static String ofLock(String name) {
+    if (name.length() <= 255 && isPrintableAscii(name)) {
+      return name;
+    }
+    // Like protobuf, this turns an unpaired surrogate into a question mark.
+    String encoded = new String(name.getBytes(UTF_8), UTF_8);
+    boolean isText = encoded.equals(name) && name.chars().noneMatch(Character::isISOControl);
+    return isText ? hash(name) : encoded;
+  }
+
+  private static boolean isPrintableAscii(String text) {
+    return text.chars().allMatch(c -> c >= ' ' && c <= '~');
+  }
+
+  private static String hash(String text) {
+    return "utf8-sha256:" + Hashing.sha256().hashString(text, UTF_8);
   }
 }

@@ -12,7 +12,7 @@ import java.util.Set;
 import java.util.concurrent.Future;
 
 /**
- * Renews one lease every third of its duration. Apart from {@link #start} and {@link #stop}, it
+ * Renews one lease every third of its duration. Apart from the methods that start and stop it, it
  * runs on the {@link KeepAlive} thread.
  */
 final class Renewer {
@@ -42,6 +42,7 @@ final class Renewer {
 
   private volatile Future<?> timer;
   private volatile boolean isStopped;
+  private volatile boolean isUnaryOnly;
   private volatile boolean wasOnStream;
   private long latestAttempt;
   private int failures;
@@ -63,9 +64,20 @@ final class Renewer {
     renewIn(request.getEndOnClose() ? 0 : Math.min(third, FIRST_RENEWAL));
   }
 
+  /** Like {@link #start}, but never joins the stream. */
+  void startUnary() {
+    isUnaryOnly = true;
+    renewIn((clock.validUntil() - now()) / 3);
+  }
+
   void stop() {
-    isStopped = true;
     clock.stop();
+    stopRenewals();
+  }
+
+  /** Unlike {@link #stop}, leaves the clock running, so that the expiry is reported as a loss. */
+  void stopRenewals() {
+    isStopped = true;
     Future<?> scheduled = timer;
     if (scheduled != null) {
       scheduled.cancel(false);
@@ -94,7 +106,8 @@ final class Renewer {
     long timeout = left > 0 ? Math.min(left / 2, Rpc.ATTEMPT_TIMEOUT) : Rpc.ATTEMPT_TIMEOUT;
     timeout = Math.max(timeout, MIN_TIMEOUT);
     // After a failure, try a unary call: the stream itself may be the problem.
-    KeepAliveStream stream = failures % 2 == 0 || request.getEndOnClose() ? keepAlive.open() : null;
+    boolean usesStream = !isUnaryOnly && (failures % 2 == 0 || request.getEndOnClose());
+    KeepAliveStream stream = usesStream ? keepAlive.open() : null;
     if (stream != null && request.getEndOnClose() && wasOnStream && !stream.isAccepted()) {
       // If this stream failed, there would be no telling whether the lease had ended with it.
       stream.whenAccepted(() -> renewIn(0));

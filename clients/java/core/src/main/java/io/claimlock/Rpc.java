@@ -258,7 +258,17 @@ final class Rpc {
         }
         // The server keeps a waiter's queue position for only 3 s.
         long maxBackoff = Math.min(wait > 0 ? SECOND / 2 : SECOND, slack / 2);
-        sleep(retryAfter + Durations.backoff(failures, maxBackoff));
+        backOff(retryAfter + Durations.backoff(failures, maxBackoff));
+      }
+    }
+
+    /** Sleeps in short steps, because a cancelled context does not wake the thread. */
+    private void backOff(long nanos) {
+      for (long end = now() + nanos; now() < end; ) {
+        if (isCancelled()) {
+          throw interrupted();
+        }
+        sleep(Math.min(end - now(), 50 * MILLISECOND));
       }
     }
 

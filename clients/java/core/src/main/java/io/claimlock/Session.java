@@ -102,7 +102,7 @@ final class Session {
     }
   }
 
-  /** Starts renewing a lease, or rolls it back if the client was closed in the meantime. */
+  /** Starts a lease, or rolls it back if the client was closed in the meantime. */
   <L extends Lease> L hold(L lease, Runnable rollback) {
     leases.add(lease);
     if (isClosing) {
@@ -110,7 +110,7 @@ final class Session {
       quietly(rollback);
       throw Rpc.closed();
     }
-    lease.renewer.start();
+    lease.start();
     return lease;
   }
 

@@ -15,7 +15,8 @@ final class Watch {
 
   Watch(Session session, String name) {
     this.session = session;
-    request = WatchLockRequest.newBuilder().setTenant(session.tenant).setResource(name);
+    request =
+        WatchLockRequest.newBuilder().setTenant(session.tenant).setResource(Names.ofLock(name));
   }
 
   Optional<Leader> poll(long wait) {

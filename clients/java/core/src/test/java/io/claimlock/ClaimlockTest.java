@@ -325,12 +325,25 @@ class ClaimlockTest {
   }
 
   @Test
-  void aScopedGroupHoldsUpTo64Locks() {
-    var tooMany = IntStream.range(0, 65).mapToObj(i -> LockOptions.resource("g" + i)).toList();
-    assertThatThrownBy(() -> client.lockAll(tooMany, Duration.ZERO)).hasMessageContaining("got 65");
-    var locks = tooMany.subList(0, 64);
-    assertThat(client.withLocks(locks, Duration.ZERO, LockGroup::fencingTokens)).hasSize(64);
+  void aScopedGroupHoldsUpTo1000Locks() {
+    var locks = IntStream.range(0, 1000).mapToObj(i -> LockOptions.resource("g" + i)).toList();
+    assertThat(client.withLocks(locks, Duration.ZERO, LockGroup::fencingTokens)).hasSize(1000);
     client.lockAll(locks, Duration.ZERO).close();
+  }
+
+  @Test
+  void aBlockDoesNotReleaseALockThatWasHandedOver() {
+    var options = LockOptions.resource("handed-over").fixedLease(Duration.ofSeconds(50));
+    String ticket;
+    try (var lock = client.lock(options)) {
+      ticket = lock.handOver();
+      assertThatThrownBy(lock::checkHeld).hasMessageContaining("RELEASED");
+      assertThatThrownBy(lock::renew).hasMessageContaining("RELEASED");
+    }
+    try (var unused = client.adoptLock(ticket)) {
+      assertThat(client.tryLock(options)).isEmpty();
+    }
+    assertThat(client.tryLock(options)).isPresent();
   }
 
   @Test

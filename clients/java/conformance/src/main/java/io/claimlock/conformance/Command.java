@@ -82,7 +82,13 @@ record Command(JsonObject json) {
             default -> options;
           };
     }
-    return options;
+    if (!text("renew").equals("false")) {
+      return options;
+    }
+    if (!has("leaseMs")) {
+      throw new IllegalArgumentException("a fixed lease needs leaseMs");
+    }
+    return options.fixedLease(duration("leaseMs"));
   }
 
   LockOptions memberOptions(JsonElement resource) {

@@ -133,7 +133,7 @@ public final class Driver {
       case "idempotent" -> {
         return idempotent(command);
       }
-      case "tryLock", "lock" -> {
+      case "tryLock", "lock", "adopt" -> {
         return lock(command);
       }
       case "lockAll" -> {
@@ -158,6 +158,17 @@ public final class Driver {
         }
         long freeIn = ((DistributedLock) lease(command)).release().toMillis();
         return Map.of("outcome", "released", "freeInMs", freeIn);
+      }
+      case "renew" -> {
+        if (group != null) {
+          group.renew(command.duration("leaseMs"));
+          return Map.of("outcome", "renewed");
+        }
+        var left = ((DistributedLock) lease(command)).renew(command.duration("leaseMs"));
+        return Map.of("outcome", "renewed", "leaseLeftMs", left.toMillis());
+      }
+      case "handOver" -> {
+        return Map.of("ticket", ((DistributedLock) lease(command)).handOver());
       }
       case "withLock" -> {
         client.withLock(command.lockOptions(), lock -> work(command, lock));
@@ -266,7 +277,10 @@ public final class Driver {
 
   private Object lock(Command command) {
     try {
-      var acquired = grant(command, client.lock(command.lockOptions()));
+      boolean adopts = command.text("do").equals("adopt");
+      var lock =
+          adopts ? client.adoptLock(command.text("ticket")) : client.lock(command.lockOptions());
+      var acquired = grant(command, lock);
       acquired.put("outcome", "acquired");
       return acquired;
     } catch (LockHeldException e) {
