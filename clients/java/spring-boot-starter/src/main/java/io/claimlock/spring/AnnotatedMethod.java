@@ -72,6 +72,8 @@ final class AnnotatedMethod {
     }
     if (locked != null) {
       checkDurations(locked.lease(), locked.maxWait(), locked.holdAtLeast(), locked.lockDelay());
+      require(
+          locked.renew() || !locked.lease().isEmpty(), "has renew = false, so it needs a lease");
     }
   }
 

@@ -20,6 +20,12 @@ public @interface Locked {
 
   String lease() default "";
 
+  /**
+   * If false, {@link #lease} is required and {@linkplain io.claimlock.LockOptions#fixedLease
+   * fixed}: only {@code CurrentLease.lock().renew()} extends it.
+   */
+  boolean renew() default true;
+
   String maxWait() default "";
 
   /** For a short scheduled job, set this above the clock difference between your instances. */

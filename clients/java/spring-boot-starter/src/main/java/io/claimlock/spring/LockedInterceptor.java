@@ -22,7 +22,9 @@ record LockedInterceptor(Supplier<Claimlock> client) implements MethodIntercepto
     AdviceChain.requireOwnTransaction(invocation, method, this);
     var options =
         LockOptions.resource(Names.toAscii(method.lockName.expand(invocation.getArguments())));
-    options = with(options, LockOptions::lease, locked.lease());
+    options =
+        with(
+            options, locked.renew() ? LockOptions::lease : LockOptions::fixedLease, locked.lease());
     options = with(options, LockOptions::maxWait, locked.maxWait());
     options = with(options, LockOptions::holdAtLeast, locked.holdAtLeast());
     options = with(options, LockOptions::lockDelay, locked.lockDelay());

@@ -63,6 +63,11 @@ class AnnotationStartupTest {
     public void run() {}
   }
 
+  static class Fixed {
+    @Locked(value = "a", renew = false)
+    public void run() {}
+  }
+
   @Lazy
   static class Private {
     @Locked("a")
@@ -111,6 +116,7 @@ class AnnotationStartupTest {
     "Streamed, returns a stream",
     "Later, before it returns",
     "Lease, use a duration",
+    "Fixed, needs a lease",
     "Private, private or static",
     "Static, private or static",
     "Final, not final",

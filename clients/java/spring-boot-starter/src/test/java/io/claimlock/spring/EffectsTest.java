@@ -23,6 +23,7 @@ import io.claimlock.Fenceable;
 import io.claimlock.LeadOptions;
 import io.claimlock.LeaseLostException;
 import io.claimlock.LockOptions;
+import io.claimlock.Names;
 import io.claimlock.NoEffectException;
 import io.claimlock.SqlExecutor;
 import io.claimlock.StepCodec;
@@ -706,6 +707,26 @@ class EffectsTest {
       assertRefused("SHARED", () -> driver.fenced(group));
     }
     assertThat(rows()).hasSize(3);
+  }
+
+  @Test
+  void bothFormsOfANameAndAnAdoptedLockShareAFence() throws Exception {
+    String hashed = Names.toAscii(key + "ë");
+    String query = "SELECT token FROM claimlock_fences WHERE resource = ?";
+    for (String name : List.of(key + "ë", hashed)) {
+      try (var lock = client.lock(LockOptions.resource(name))) {
+        Driver.JDBC.fenced(lock);
+        assertThat(jdbc.queryForList(query, Long.class, hashed))
+            .containsExactly(lock.fencingToken());
+      }
+    }
+    var first = client.lock(LockOptions.resource(key + "ë").fixedLease(Duration.ofSeconds(50)));
+    try (var adopted = client.adoptLock(first.handOver())) {
+      assertThatThrownBy(() -> Driver.JDBC.fenced(first)).hasMessageContaining("RELEASED");
+      Driver.JDBC.fenced(adopted);
+      assertThat(jdbc.queryForList(query, Long.class, hashed))
+          .containsExactly(first.fencingToken());
+    }
   }
 
   @ParameterizedTest

@@ -291,6 +291,12 @@ class Shop {
       return CurrentLease.lock().fencingToken();
     }
 
+    @Locked(value = "#{#name}", lease = "50s", renew = false)
+    public String export(String name) {
+      CurrentLease.lock().renew();
+      return CurrentLease.lock().handOver();
+    }
+
     @Scheduled(cron = "-")
     @Locked(value = "report", holdAtLeast = "10m")
     public void report() {

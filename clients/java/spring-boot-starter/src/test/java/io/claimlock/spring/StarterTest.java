@@ -413,6 +413,15 @@ class StarterTest {
   }
 
   @Test
+  void lockedTakesAFixedLeaseAndALongName() {
+    String name = "a".repeat(300);
+    try (var lock = client.adoptLock(payments.export(name))) {
+      assertThat(lock.resource()).startsWith("utf8-sha256:");
+      assertThat(client.tryLock(LockOptions.resource(name))).isEmpty();
+    }
+  }
+
+  @Test
   void aScheduledJobIsSkippedWhileItsLockIsHeld() {
     payments.report();
     payments.report();
