@@ -2,8 +2,8 @@
 //
 // [Do] runs a function once per key and replays its result. [Client.Middleware] and [Client.UnaryServerInterceptor]
 // do the same for HTTP handlers and gRPC methods. [Client.WithLock], [Client.Lock] and [Client.TryLock] acquire
-// locks with fencing tokens. The client renews every lease that it holds, and cancels the holder's context if one
-// is lost.
+// locks with fencing tokens. The client renews every lease that it holds, unless it is a [LockOptions.FixedLease], and
+// cancels the holder's context if one is lost.
 //
 // With PostgreSQL, [Once] and [CallOnce] keep a crash from repeating an effect, a [Resumable] finishes the work that a crash
 // interrupted, and [Lock.Fence] rejects stale holders.
@@ -92,12 +92,17 @@ func New(config Config) (*Client, error) {
 //
 // Work that the client runs, as in [Do], [Client.WithLock] or middleware, gets up to 2 s to return. If it is still
 // running then, its lease is left to expire and Close returns an error. Shut down servers and schedulers first.
+//
+// Close neither releases a lock with a [LockOptions.FixedLease] nor waits for its work.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
 		c.mu.Lock()
 		c.setClosing()
 		for l := range c.leases {
 			l.loseLocked(&LeaseLostError{Reason: LossReleased, Detail: "the client was closed"})
+			if !l.isManagedLocked() {
+				continue
+			}
 			c.tasks.Go(func() {
 				l.awaitWork(min(stopWait, c.timeout/2))
 				if failure := l.onClose(context.Background()); failure != nil && !errors.Is(failure, ErrLeaseLost) {

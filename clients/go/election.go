@@ -41,7 +41,7 @@ func (c *Client) Lead(ctx context.Context, name string, options LeadOptions, wor
 	for {
 		lock, err := c.lock(reportOutages(ctx), ctx, name, LockOptions{
 			Holder: options.Holder, Lease: cmp.Or(options.Lease, 15*time.Second), LockDelay: options.LockDelay, EndOnClose: options.EndOnClose,
-		}, true)
+		}, lockUse{runsWork: true})
 		if isFatal(err) {
 			return err
 		}
@@ -137,7 +137,7 @@ func (c *Client) Observe(ctx context.Context, name string, options ObserveOption
 }
 
 func (c *Client) watch(ctx context.Context, name string, known int64, wait time.Duration) (*Leader, error) {
-	request := &pb.WatchLockRequest{Tenant: c.tenant, Resource: name, KnownFencingToken: known, Wait: optionalDuration(wait)}
+	request := &pb.WatchLockRequest{Tenant: c.tenant, Resource: resourceOf(name), KnownFencingToken: known, Wait: optionalDuration(wait)}
 	var response pb.WatchLockResponse
 	if _, err := c.call(ctx, watchLockMethod, request, &response); err != nil || response.Holder == nil {
 		return nil, err

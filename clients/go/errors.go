@@ -49,6 +49,12 @@ var (
 	errOlderServer = fmt.Errorf("%w: Once, CallOnce, Reference and Fence need server version 0.4.0 or newer", ErrUsage)
 )
 
+// The losses that a lock's holder causes itself.
+var (
+	errReleased   = &LeaseLostError{Reason: LossReleased, Detail: "the lock was released"}
+	errHandedOver = &LeaseLostError{Reason: LossReleased, Detail: "the lock was handed over"}
+)
+
 var errStillRunning = errors.New("claimlock: closed while work was still running; its lease is left to expire")
 
 // An InFlightError describes the attempt that holds a claim.
@@ -103,7 +109,7 @@ func (e *MismatchError) Unwrap() error { return ErrMismatch }
 
 // A LockHeldError describes a lock that could not be acquired.
 type LockHeldError struct {
-	Resource string
+	Resource string // As the caller gave it.
 	// Holders has at most ten entries. It is empty during HoldAtLeast or LockDelay.
 	Holders     []*pb.LockHolder
 	QueueLength int
@@ -121,7 +127,7 @@ const (
 	LossLeaseOver  LossReason = "LEASE_OVER"  // The lock's lease expired by the server's clock.
 	LossNotFound   LossReason = "NOT_FOUND"   // The server has no record of the lease.
 	LossTakenOver  LossReason = "TAKEN_OVER"  // It was granted to another caller.
-	LossReleased   LossReason = "RELEASED"    // It was released or abandoned with this token.
+	LossReleased   LossReason = "RELEASED"    // It was released, handed over or abandoned with this token.
 	LossForced     LossReason = "FORCED"      // An operator revoked it.
 	LossCompleted  LossReason = "COMPLETED"   // The claim was completed.
 	LossUnknown    LossReason = "UNKNOWN"     // The server gave a reason that this client does not know.
@@ -222,6 +228,10 @@ func rpcError(err error) *RPCError {
 		e.noEffect = e.Reason == "QUOTA_EXCEEDED" // Proxies use this code too.
 	}
 	return e
+}
+
+func invalidArgument(message string) error {
+	return &RPCError{Code: codes.InvalidArgument, Message: message}
 }
 
 // unknownOutcome is the error for a response from a newer server, which must never be treated as a success.

@@ -19,6 +19,9 @@ func (l *Lock) Fence(ctx context.Context, tx any, options ...TxOption) error {
 
 // Fence is [Lock.Fence] for every lock of the group. A group with a shared lock is refused.
 func (g *LockGroup) Fence(ctx context.Context, tx any, options ...TxOption) error {
+	if len(g.locks) == 0 {
+		return nil
+	}
 	return fence(ctx, tx, g.locks, g.Err, options)
 }
 
@@ -50,10 +53,14 @@ func fence(ctx context.Context, tx any, locks []*Lock, loss func() error, option
 	if _, err := db.QueryText(ctx, "LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE"); err != nil {
 		return cmp.Or(loss(), databaseError(ctx, err))
 	}
-	for _, l := range locks {
+	for i, l := range locks {
+		check := l.Err
+		if i == len(locks)-1 {
+			check = loss // This checks every lock of a group, so it runs only once.
+		}
 		holder := sqlArguments{
 			"version": schemaVersion, "tenant": l.tenant, "resource": l.lease.ref.GetLock().Resource, "token": l.FencingToken,
-			"is_held": loss() == nil, "lease_ms": cmp.Or(l.lease.duration, defaultLease).Milliseconds(),
+			"is_held": check() == nil, "lease_ms": cmp.Or(l.lease.duration, defaultLease).Milliseconds(),
 		}
 		for _, option := range options {
 			option(holder)

@@ -25,6 +25,7 @@ type lease struct {
 	client     *Client
 	ref        *pb.LeaseRef
 	duration   time.Duration // Zero for the server's default.
+	fixed      bool          // See LockOptions.FixedLease.
 	endOnClose bool
 	lockDelay  time.Duration
 	renewUnary func(context.Context) error
@@ -35,17 +36,21 @@ type lease struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	wake   chan struct{}
+	// active is done once the lease has stopped. Unlike ctx, it outlasts the holder's own cancellation: work that ignores
+	// one still needs its lease.
+	active       context.Context
+	deactivate   context.CancelFunc
+	stopRenewals func() // Nil if they never started.
 
 	// The rest is guarded by client.mu.
-	expires      time.Time
-	stream       *stream   // The stream that renewed it last.
-	contact      time.Time // With endOnClose: when the last request that this stream responded to was sent.
-	cutoff       time.Time // With endOnClose: when it may be granted to another caller because of the stream.
-	loss         error
-	stopped      bool
-	expiryTimer  *time.Timer
-	renewalTimer *time.Timer
-	stopRenewals context.CancelFunc
+	expires     time.Time
+	stream      *stream   // The stream that renewed it last.
+	contact     time.Time // With endOnClose: when the last request that this stream responded to was sent.
+	cutoff      time.Time // With endOnClose: when it may be granted to another caller because of the stream.
+	loss        error
+	stopped     bool
+	undelivered bool // Its group is still being acquired.
+	expiryTimer *time.Timer
 }
 
 // start returns false if the client is closing.
@@ -59,14 +64,31 @@ func (l *lease) start(parent context.Context, g grant) bool {
 	c.leases[l] = struct{}{}
 	l.ctx, l.cancel = context.WithCancelCause(parent)
 	l.wake = make(chan struct{}, 1)
+	l.active, l.deactivate = context.WithCancel(context.Background())
 	l.expires = g.expiry()
-	delay := min(firstRenewal, l.interval(), time.Until(l.expires)/2)
+	l.expiryTimer = time.AfterFunc(time.Until(l.expires), func() { _ = l.err() })
+	if l.isManagedLocked() {
+		l.startRenewalsLocked()
+	}
+	return true
+}
+
+// isManagedLocked reports whether the client renews the lease, and ends it in Close.
+func (l *lease) isManagedLocked() bool { return !l.fixed || l.undelivered }
+
+func (l *lease) startRenewalsLocked() {
+	delay := min(l.interval(), time.Until(l.expires)/2)
 	if l.endOnClose {
 		delay = 0
+	} else if !l.fixed {
+		delay = min(delay, firstRenewal)
 	}
-	l.renewalTimer = time.AfterFunc(delay, l.renewLoop)
-	l.expiryTimer = time.AfterFunc(time.Until(l.expires), func() { _ = l.err() })
-	return true
+	ctx, cancel := context.WithCancel(l.active)
+	timer := time.AfterFunc(delay, func() { l.renewLoop(ctx) })
+	l.stopRenewals = func() {
+		timer.Stop()
+		cancel()
+	}
 }
 
 func (l *lease) awaitWork(limit time.Duration) {
@@ -83,22 +105,12 @@ func (l *lease) interval() time.Duration {
 	return interval
 }
 
-func (l *lease) renewLoop() {
+func (l *lease) renewLoop(ctx context.Context) {
 	c := l.client
 	if !c.enter(&c.loops) {
 		return
 	}
 	defer c.loops.Done()
-	// Not derived from the holder's context: work that ignores a cancellation still needs its lease.
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	c.mu.Lock()
-	l.stopRenewals = cancel
-	if l.stopped {
-		cancel()
-	}
-	c.mu.Unlock()
-
 	var retries backoff
 	for ctx.Err() == nil {
 		next := time.Now().Add(l.interval())
@@ -115,9 +127,9 @@ func (l *lease) renewLoop() {
 	}
 }
 
-// renew tries the stream, and leaves enough time to fall back to a unary RPC.
+// renew tries the stream, and leaves enough time to fall back to a unary RPC. A fixed lease never joins the stream.
 func (l *lease) renew(ctx context.Context) error {
-	if l.client.renewOnStream(ctx, l, min(l.timeLeft()/2, attemptTimeout)) || ctx.Err() != nil {
+	if !l.fixed && l.client.renewOnStream(ctx, l, min(l.timeLeft()/2, attemptTimeout)) || ctx.Err() != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, l.timeLeft()*2/3)
@@ -245,7 +257,7 @@ func (l *lease) stopLocked() {
 	}
 	l.stopped = true
 	l.expiryTimer.Stop()
-	l.renewalTimer.Stop()
+	l.deactivate()
 	if l.stopRenewals != nil {
 		l.stopRenewals()
 	}

@@ -36,9 +36,19 @@ type LockOptions struct {
 	EndOnClose bool
 	// Token identifies the acquisition. Leave it empty unless you retry a failed call yourself.
 	Token string
+	// FixedLease turns background renewal off: the lock expires after Lease, unless [Lock.Renew] extends it. It outlives
+	// its client and process. It requires Lease, and cannot be combined with EndOnClose.
+	FixedLease bool
 }
 
-// A Lock is renewed until it is released or lost.
+func (o LockOptions) validate() error {
+	if o.FixedLease && (o.Lease <= 0 || o.EndOnClose) {
+		return invalidArgument("FixedLease needs a positive Lease, and cannot be combined with EndOnClose")
+	}
+	return nil
+}
+
+// A Lock is renewed until it is released or lost, unless it has a [LockOptions.FixedLease].
 type Lock struct {
 	// FencingToken is higher than that of every earlier holder. Pass it to the protected resource, which should
 	// reject tokens lower than the highest it has seen.
@@ -49,13 +59,19 @@ type Lock struct {
 	lease  lease
 	tenant string // As the server resolved it.
 	shared bool
+	ctx    context.Context
+	disown context.CancelCauseFunc // With a fixed lease: cancels ctx, but not the context of WithLock's work.
 }
 
-// Lock waits for the lock in FIFO order. ctx limits only the wait; the caller must call [Lock.Release].
+// A lockUse says on whose behalf a lock is acquired. The zero value is a caller that manages the lock itself.
+type lockUse struct{ runsWork, inGroup bool }
+
+// Lock waits for the lock in FIFO order. ctx limits only the wait; the caller must call [Lock.Release],
+// or let a fixed lease expire.
 // It fails if the server is unreachable for the call timeout, unless the wait was well under way or a server or proxy
 // has reported an outage.
 func (c *Client) Lock(ctx context.Context, resource string, options LockOptions) (*Lock, error) {
-	return c.lock(ctx, context.WithoutCancel(ctx), resource, options, false)
+	return c.lock(ctx, context.WithoutCancel(ctx), resource, options, lockUse{})
 }
 
 // TryLock is like [Client.Lock], but returns [ErrLockHeld] instead of waiting.
@@ -66,16 +82,18 @@ func (c *Client) TryLock(ctx context.Context, resource string, options LockOptio
 
 // WithLock waits for the lock, calls work and releases the lock. The context of work is cancelled when ctx is, or
 // when the lock is lost. After a loss, the error matches [ErrLeaseLost] even if work returned nil.
+// [Lock.HandOver] is not a loss: work can still use its context to send the ticket, and the lock is not released.
 func (c *Client) WithLock(ctx context.Context, resource string, options LockOptions, work func(context.Context, *Lock) error) (err error) {
-	lock, err := c.lock(ctx, ctx, resource, options, true)
+	lock, err := c.lock(ctx, ctx, resource, options, lockUse{runsWork: true})
 	if err != nil {
 		return err
 	}
+	defer lock.lease.cancel(nil)
 	defer func() {
 		lock.lease.working.Store(false)
 		// Releasing a lost lock would skip its lock delay. If a release fails, the lease expires.
 		loss := lock.Err()
-		if loss == nil {
+		if loss == nil || loss == errHandedOver {
 			_, loss = lock.Release(ctx)
 		}
 		if errors.Is(loss, ErrLeaseLost) && !errors.Is(err, loss) {
@@ -85,14 +103,17 @@ func (c *Client) WithLock(ctx context.Context, resource string, options LockOpti
 	if err := cmp.Or(lock.Err(), ctx.Err()); err != nil {
 		return err
 	}
-	return work(lock.Context(), lock)
+	return work(lock.lease.ctx, lock)
 }
 
-// lock derives the lock's context from parent. runsWork is false if the caller manages the lock.
-func (c *Client) lock(ctx, parent context.Context, resource string, options LockOptions, runsWork bool) (*Lock, error) {
+// lock derives the lock's context from parent.
+func (c *Client) lock(ctx, parent context.Context, name string, options LockOptions, use lockUse) (*Lock, error) {
+	if err := options.validate(); err != nil {
+		return nil, err
+	}
 	request := &pb.AcquireLockRequest{
 		Tenant:      c.tenant,
-		Resource:    resource,
+		Resource:    resourceOf(name),
 		LockToken:   cmp.Or(options.Token, rand.Text()),
 		Holder:      cmp.Or(options.Holder, defaultHolder),
 		Lease:       optionalDuration(options.Lease),
@@ -104,18 +125,20 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 		request.Mode = pb.LockMode_LOCK_MODE_SHARED
 	}
 	l := &Lock{Token: request.LockToken, shared: options.Shared}
-	ref := &pb.LockRef{Resource: resource, LockToken: l.Token}
+	ref := &pb.LockRef{Resource: request.Resource, LockToken: l.Token}
 	release := func(ctx context.Context) error {
 		_, err := l.release(ctx)
 		return err
 	}
 	l.lease = lease{
-		client:     c,
-		ref:        &pb.LeaseRef{Tenant: c.tenant, Kind: &pb.LeaseRef_Lock{Lock: ref}},
-		duration:   options.Lease,
-		endOnClose: options.EndOnClose,
-		lockDelay:  options.LockDelay,
-		renewUnary: l.renew,
+		client:      c,
+		ref:         &pb.LeaseRef{Tenant: c.tenant, Kind: &pb.LeaseRef_Lock{Lock: ref}},
+		duration:    options.Lease,
+		fixed:       options.FixedLease,
+		undelivered: use.inGroup,
+		endOnClose:  options.EndOnClose,
+		lockDelay:   options.LockDelay,
+		renewUnary:  func(ctx context.Context) error { return l.renew(ctx, 0) },
 		onClose: func(ctx context.Context) error {
 			if l.lease.working.Load() {
 				return errStillRunning
@@ -123,14 +146,14 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 			return release(ctx)
 		},
 	}
-	l.lease.working.Store(runsWork)
+	l.lease.working.Store(use.runsWork)
 	a := acquisition{
 		wait:    cmp.Or(options.Wait, math.MaxInt64),
 		maxWait: time.Hour,
-		hold:    func(g grant) bool { return l.lease.start(parent, g) },
+		hold:    func(g grant) bool { return l.hold(parent, g) },
 		send: func(ctx context.Context, wait *durationpb.Duration) (grant, error) {
 			request.Wait = wait
-			return l.acquire(ctx, request)
+			return l.acquire(ctx, name, request)
 		},
 	}
 	if options.Token == "" {
@@ -142,7 +165,18 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 	return l, nil
 }
 
-func (l *Lock) acquire(ctx context.Context, request *pb.AcquireLockRequest) (grant, error) {
+func (l *Lock) hold(parent context.Context, g grant) bool {
+	if !l.lease.start(parent, g) {
+		return false
+	}
+	l.ctx = l.lease.ctx
+	if l.lease.fixed {
+		l.ctx, l.disown = context.WithCancelCause(l.ctx)
+	}
+	return true
+}
+
+func (l *Lock) acquire(ctx context.Context, name string, request *pb.AcquireLockRequest) (grant, error) {
 	var response pb.AcquireLockResponse
 	sent, err := l.lease.client.call(ctx, pb.CoordinationService_AcquireLock_FullMethodName, request, &response)
 	if err != nil {
@@ -151,18 +185,22 @@ func (l *Lock) acquire(ctx context.Context, request *pb.AcquireLockRequest) (gra
 	switch outcome := response.Outcome.(type) {
 	case *pb.AcquireLockResponse_Acquired:
 		l.FencingToken, l.tenant = outcome.Acquired.FencingToken, outcome.Acquired.GetTenant()
+		if l.lease.fixed { // No renewal will make up for the time in the queue.
+			sent = earliest(sent.Add(outcome.Acquired.Waited.AsDuration()), time.Now())
+		}
 		return grant{sent, outcome.Acquired.LeaseLeft.AsDuration()}, nil
 	case *pb.AcquireLockResponse_Held:
 		held := outcome.Held
-		return grant{}, &LockHeldError{request.Resource, held.Holders, int(held.QueueLength), held.RetryAfter.AsDuration()}
+		return grant{}, &LockHeldError{name, held.Holders, int(held.QueueLength), held.RetryAfter.AsDuration()}
 	case *pb.AcquireLockResponse_Lost:
 		return grant{}, lostError(outcome.Lost)
 	}
 	return grant{}, unknownOutcome("AcquireLock")
 }
 
-// Context returns a context that is cancelled, with a [LeaseLostError] as its cause, when the lock is lost or released.
-func (l *Lock) Context() context.Context { return l.lease.ctx }
+// Context returns a context that is cancelled, with a [LeaseLostError] as its cause, when the lock is lost, released
+// or handed over.
+func (l *Lock) Context() context.Context { return l.ctx }
 
 // Err returns nil while the lock is held, and a [LeaseLostError] afterwards. Unlike the context, it does not depend
 // on a timer, so it is accurate immediately after the process was paused.
@@ -170,16 +208,28 @@ func (l *Lock) Err() error { return l.lease.err() }
 
 // Release releases the lock and returns the remaining HoldAtLeast time. It returns [ErrLeaseLost] if the lock was no
 // longer held. If ctx is done, it waits up to 1 s, and the release then continues in the background.
+//
+// A fixed lease that is lost or has expired is not released, so that its LockDelay applies. After [Lock.HandOver],
+// Release does nothing and succeeds. It is therefore always safe to defer.
 func (l *Lock) Release(ctx context.Context) (time.Duration, error) {
+	if l.lease.fixed {
+		if l.Err() == nil {
+			l.lease.lose(errReleased) // The first loss stays, which decides a race with HandOver.
+		}
+		if loss := l.Err(); loss == errHandedOver {
+			return 0, nil
+		} else if loss != errReleased {
+			return 0, loss
+		}
+	}
 	var freeIn time.Duration
-	loss := &LeaseLostError{Reason: LossReleased, Detail: "the lock was released"}
 	err := l.lease.client.detached(ctx, func(ctx context.Context) (err error) {
-		l.lease.lose(loss)
+		l.lease.lose(errReleased)
 		freeIn, err = l.release(ctx)
 		return err
 	})
 	if err != nil {
-		l.lease.lose(loss)
+		l.lease.lose(errReleased)
 		return 0, err
 	}
 	return freeIn, nil
@@ -187,20 +237,46 @@ func (l *Lock) Release(ctx context.Context) (time.Duration, error) {
 
 func (l *Lock) release(ctx context.Context) (time.Duration, error) {
 	c, ref := l.lease.client, l.lease.ref.GetLock()
-	request := &pb.ReleaseLockRequest{Tenant: c.tenant, Resource: ref.Resource, LockToken: ref.LockToken}
+	request := &pb.ReleaseLockRequest{Tenant: l.lease.ref.Tenant, Resource: ref.Resource, LockToken: ref.LockToken}
 	var response pb.ReleaseLockResponse
 	_, err := c.call(ctx, pb.CoordinationService_ReleaseLock_FullMethodName, request, &response)
 	released := response.GetReleased()
 	return released.GetFreeIn().AsDuration(), outcomeError("ReleaseLock", err, released != nil, response.GetLost())
 }
 
-func (l *Lock) renew(ctx context.Context) error {
-	c, ref := l.lease.client, l.lease.ref.GetLock()
-	request := &pb.RenewLockRequest{Tenant: c.tenant, Resource: ref.Resource, LockToken: ref.LockToken}
-	var response pb.RenewLockResponse
-	sent, err := c.call(ctx, pb.CoordinationService_RenewLock_FullMethodName, request, &response)
+// Renew extends the lock to lease from now, or to its original lease if that is zero, and returns the time left. It never
+// shortens a lease. It returns [ErrLeaseLost] as soon as the lock is lost; after any other error, the lock remains valid
+// until it expires. It is safe for concurrent use.
+func (l *Lock) Renew(ctx context.Context, lease time.Duration) (time.Duration, error) {
+	if err := l.Err(); err != nil {
+		return 0, err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(l.lease.active, cancel)()
+	err := l.renew(ctx, lease)
+
+	l.lease.client.mu.Lock()
+	defer l.lease.client.mu.Unlock()
+	l.lease.checkLocked()
+	if err := cmp.Or(l.lease.loss, err); err != nil {
+		return 0, err
+	}
+	return time.Until(l.lease.expires), nil
+}
+
+func (l *Lock) renew(ctx context.Context, lease time.Duration) error {
+	sent, response, err := l.sendRenewal(ctx, lease)
 	if err != nil {
 		return err
 	}
-	return l.lease.apply(sent, &response)
+	return l.lease.apply(sent, response)
+}
+
+func (l *Lock) sendRenewal(ctx context.Context, lease time.Duration) (time.Time, *pb.RenewLockResponse, error) {
+	c, ref := l.lease.client, l.lease.ref.GetLock()
+	request := &pb.RenewLockRequest{Tenant: l.lease.ref.Tenant, Resource: ref.Resource, LockToken: ref.LockToken, Lease: optionalDuration(lease)}
+	var response pb.RenewLockResponse
+	sent, err := c.call(ctx, pb.CoordinationService_RenewLock_FullMethodName, request, &response)
+	return sent, &response, err
 }

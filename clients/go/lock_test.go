@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	"github.com/claimlock/claimlock/clients/go/internal/testserver"
@@ -194,17 +196,28 @@ func TestLeasesEndWithTheirWork(t *testing.T) {
 func TestWithLockAll(t *testing.T) {
 	t.Parallel()
 	client := newClient(t, claimlock.Config{})
-	resources, options := make([]claimlock.Resource, 65), claimlock.LockOptions{Wait: claimlock.NoWait}
+	resources, options := make([]claimlock.Resource, 1001), claimlock.LockOptions{Wait: claimlock.NoWait}
 	for i := range resources {
 		resources[i].Name = rand.Text()
 	}
 	work := func(context.Context, *claimlock.LockGroup) error { panic("work") }
 	if client.WithLockAll(t.Context(), resources, options, work) == nil {
-		t.Error("65 resources were accepted")
+		t.Error("1,001 resources were accepted")
 	}
 	for range 2 { // The second round needs the first to have released.
-		if !panics(func() { must(t, client.WithLockAll(t.Context(), resources[:64], options, work)) }) {
+		if !panics(func() { must(t, client.WithLockAll(t.Context(), resources[:1000], options, work)) }) {
 			t.Error("the work's panic was swallowed")
+		}
+	}
+}
+
+func TestNameThatIsNotUTF8(t *testing.T) {
+	client, name := newClient(t, claimlock.Config{}), "Zo\xeb"
+	_, lockErr := client.TryLock(t.Context(), name, claimlock.LockOptions{})
+	_, leaderErr := client.Leader(t.Context(), name)
+	for _, err := range []error{lockErr, leaderErr} {
+		if e, ok := errors.AsType[*claimlock.RPCError](err); !ok || e.Code != codes.InvalidArgument || !strings.Contains(e.Message, "UTF-8") {
+			t.Errorf("got %v, want InvalidArgument that names UTF-8", err)
 		}
 	}
 }

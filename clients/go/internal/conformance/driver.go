@@ -90,12 +90,8 @@ func (d *driver) run(ctx context.Context, cmd command) (any, error) {
 		return object{"outcome": "replay", "response": fromResponse(replay)}, err
 	case "idempotent":
 		return d.idempotent(ctx, cmd)
-	case "tryLock", "lock":
-		acquire := d.client.Lock
-		if cmd.Do == "tryLock" {
-			acquire = d.client.TryLock
-		}
-		lock, err := acquire(ctx, cmd.Resource, cmd.lockOptions())
+	case "tryLock", "lock", "adopt":
+		lock, err := d.lock(ctx, cmd)
 		if err != nil {
 			return nil, err
 		}
@@ -124,13 +120,23 @@ func (d *driver) run(ctx context.Context, cmd command) (any, error) {
 			cancel.(context.CancelFunc)()
 		}
 		return object{}, nil
-	case "complete", "abandon", "checkpoint", "downstreamKey", "release", "lost", "finish", "fail", "linger":
+	case "complete", "abandon", "checkpoint", "downstreamKey", "renew", "handOver", "release", "lost", "finish", "fail", "linger":
 		if h, ok := d.handles.Load(cmd.Of); ok {
 			return h.(handle).run(ctx, cmd)
 		}
 		return nil, kindError("INVALID")
 	}
 	return nil, kindError("UNSUPPORTED")
+}
+
+func (d *driver) lock(ctx context.Context, cmd command) (*claimlock.Lock, error) {
+	switch cmd.Do {
+	case "adopt":
+		return d.client.AdoptLock(ctx, cmd.Ticket)
+	case "tryLock":
+		return d.client.TryLock(ctx, cmd.Resource, cmd.lockOptions())
+	}
+	return d.client.Lock(ctx, cmd.Resource, cmd.lockOptions())
 }
 
 func (h handle) run(ctx context.Context, cmd command) (any, error) {
@@ -146,6 +152,14 @@ func (h handle) run(ctx context.Context, cmd command) (any, error) {
 	case (cmd.Do == "finish" || cmd.Do == "fail") && h.end != nil:
 		h.end <- cmd
 		return object{}, nil
+	case cmd.Do == "renew" && h.lock != nil:
+		left, err := h.lock.Renew(ctx, cmd.LeaseMs.duration())
+		return object{"outcome": "renewed", "leaseLeftMs": left.Milliseconds()}, err
+	case cmd.Do == "renew" && h.group != nil:
+		return object{"outcome": "renewed"}, h.group.Renew(ctx, cmd.LeaseMs.duration())
+	case cmd.Do == "handOver" && h.lock != nil:
+		ticket, err := h.lock.HandOver()
+		return object{"ticket": ticket}, err
 	case cmd.Do == "release" && h.lock != nil:
 		freeIn, err := h.lock.Release(ctx)
 		return object{"outcome": "released", "freeInMs": freeIn.Milliseconds()}, err

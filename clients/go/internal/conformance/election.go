@@ -11,6 +11,9 @@ import (
 )
 
 func (d *driver) lead(ctx context.Context, cmd command) error {
+	if cmd.lockOptions().FixedLease {
+		return kindError("INVALID") // LeadOptions cannot express it.
+	}
 	options := claimlock.LeadOptions{
 		Holder: cmd.Holder, Lease: cmd.LeaseMs.duration(), LockDelay: cmd.LockDelayMs.duration(), Grace: cmd.GraceMs.duration(), OnError: d.onError(cmd),
 	}

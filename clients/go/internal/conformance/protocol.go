@@ -29,6 +29,8 @@ type command struct {
 	Do, As, Of                                        string
 	Key, Scope, Operation, Resource, Token, Holder    string
 	OnLeaseOver, Effect, Reason, Name, Mode, Method   string
+	Ticket                                            string
+	Renew                                             *bool
 	JSON                                              *string
 	Body, Fingerprint, Data                           []byte
 	LeaseMs, WaitMs, RetentionMs, ResponseRetentionMs millis
@@ -58,6 +60,7 @@ func (c command) lockOptions() claimlock.LockOptions {
 		Token: c.Token, Holder: c.Holder, Shared: c.Mode == "SHARED", MaxHolders: c.MaxHolders, EndOnClose: c.EndOnClose,
 		Lease: c.LeaseMs.duration(), Wait: c.WaitMs.duration(),
 		HoldAtLeast: c.HoldAtLeastMs.duration(), LockDelay: c.LockDelayMs.duration(),
+		FixedLease: c.Renew != nil && !*c.Renew,
 	}
 }
 

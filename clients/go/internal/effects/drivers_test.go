@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
 	"database/sql"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -269,6 +271,33 @@ func TestFenceLeaderAndGroup(t *testing.T) {
 	}), nil)
 	group := must(client.LockAll(ctx, []claimlock.Resource{{Name: name + "a"}, {Name: name + "b"}}, claimlock.LockOptions{}))
 	check(name+"b", func(tx *sql.Tx) error { return group.Fence(ctx, tx) })
+	expect(t, must(client.LockAll(ctx, nil, claimlock.LockOptions{})).Fence(ctx, db), nil)
+}
+
+func TestFenceHashedNameAndAdoptedLock(t *testing.T) {
+	ctx, name, options := t.Context(), "Zoë"+rand.Text(), claimlock.LockOptions{FixedLease: true, Lease: time.Minute}
+	hashed := fmt.Sprintf("utf8-sha256:%x", sha256.Sum256([]byte(name)))
+	acme := must(claimlock.New(claimlock.Config{Endpoint: endpoint, Tenant: "acme"}))
+	defer acme.Close()
+	fence := func(lock *claimlock.Lock) error {
+		return transact(func(tx *sql.Tx) error { return lock.Fence(ctx, tx) })
+	}
+	check := func(lock *claimlock.Lock) {
+		t.Helper()
+		expect(t, fence(lock), nil)
+		row := must(db.Exec("DELETE FROM claimlock_fences WHERE (tenant, resource, token) = ('acme', $1, $2)", hashed, lock.FencingToken))
+		if must(row.RowsAffected()) != 1 {
+			t.Error("Fence did not record the token under the hashed name")
+		}
+	}
+	for _, form := range []string{name, hashed} {
+		lock := must(acme.TryLock(ctx, form, options))
+		check(lock)
+		adopted := must(client.AdoptLock(ctx, must(lock.HandOver())))
+		expect(t, fence(lock), claimlock.ErrLeaseLost)
+		check(adopted)
+		must(adopted.Release(ctx))
+	}
 }
 
 func TestStepAfterOwnCompletion(t *testing.T) {
