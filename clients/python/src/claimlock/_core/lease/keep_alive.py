@@ -14,6 +14,7 @@ import enum
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
 
 from google.protobuf import duration_pb2
 
@@ -22,8 +23,7 @@ from ...v1 import coordination_pb2 as pb
 from ..transport import failure
 from ..transport.call import ATTEMPT_TIMEOUT, MAX_BACKOFF, Backoff
 from ..transport.channel import Channel
-from ..transport.stream import Stream
-from ..transport.transport import Transport
+from ..transport.transport import KeepAliveStream, Transport
 from ..transport.wire import FOREVER, from_wire, loss
 from .lease import LeaseEvents, Renewal, Renewed
 
@@ -44,6 +44,8 @@ _IDLE_TIMEOUT = 30.0
 _REOPEN_DELAY = 60.0
 # A half-closed stream is cancelled if the server has not ended it within this time.
 _CLOSE_TIMEOUT = 10.0
+# The number and length of the sleeps in ``_catch_up``.
+_TURNS, _TURN = 20, 0.005
 
 
 class Lease:
@@ -166,7 +168,7 @@ class KeepAlive:
         self._transport = transport
         self._leases = _Leases()
         self._task: asyncio.Task[None] | None = None
-        self._stream: Stream[pb.KeepAliveRequest, pb.KeepAliveResponse] | None = None
+        self._stream: KeepAliveStream | None = None
         self._state = _State.OPENING
         self._ended: asyncio.Future[tuple[_EndReason, Exception | None]] | None = None
         self._channel: Channel | None = None
@@ -344,6 +346,9 @@ class KeepAlive:
                 empty_since = now
             waits_since = self._waits_since()
             if waits_since is not None and now >= waits_since + _RESPONSE_TIMEOUT:
+                await _catch_up(self._ended, FOREVER)
+                if self._waits_since() != waits_since:
+                    continue
                 self._replace()
             if not self._leases and now >= empty_since + _IDLE_TIMEOUT:
                 return _EndReason.IDLE, None
@@ -425,6 +430,19 @@ class KeepAlive:
         return asyncio.get_running_loop().time()
 
 
+async def _catch_up(future: asyncio.Future[Any], timeout: float) -> None:
+    """Gives grpc's thread time to read what has arrived, unless ``future`` is done or ``timeout`` has passed.
+
+    Among computing threads, a healthy stream looks silent, and replacing it would only add work. Each sleep here ends
+    with a wait for the GIL, so the time grows with the delay of that thread.
+    """
+    clock = asyncio.get_running_loop().time
+    until = clock() + timeout
+    for _ in range(_TURNS):
+        if not future.done() and clock() < until:
+            await asyncio.wait([future], timeout=_TURN)
+
+
 def _is_credential_error(error: Exception | None) -> bool:
     return isinstance(error, CallFailed) and error.reason == failure.CREDENTIAL_INVALID
 
@@ -438,7 +456,7 @@ class StreamRenewal:
         self._timeout = timeout
 
     async def renew(self, deadline: float, by_call: Callable[[float], Awaitable[Renewal]]) -> Renewal:
-        """Renews by ``deadline``. If the stream does not respond, at least half of the time is left for ``by_call``.
+        """Renews by ``deadline``. If the stream does not respond, about half of the time is left for ``by_call``.
 
         Raises:
             CallFailed: the renewal failed.
@@ -468,6 +486,7 @@ class StreamRenewal:
         future = self._keep_alive.renew(self.lease)
         if not future.done():
             await asyncio.wait([future], timeout=timeout)
+            await _catch_up(future, timeout / 2)
         if future.done():
             return future.result()
         future.cancel()

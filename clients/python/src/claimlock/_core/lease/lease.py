@@ -51,8 +51,11 @@ class LeaseTerms:
 
 
 def first_renewal(lease: float, end_on_close: bool) -> float:
-    """When to renew a new lease. ``end_on_close`` takes effect only once the lease is attached to the stream."""
-    return asyncio.get_running_loop().time() + (0.0 if end_on_close else min(_interval(lease), _FIRST_RENEWAL))
+    """When to renew a new lease. ``end_on_close`` takes effect only once the lease is attached to the stream.
+
+    This renewal comes early, because it may also have to open a connection and the stream.
+    """
+    return asyncio.get_running_loop().time() + (0.0 if end_on_close else min(_interval(lease) / 2, _FIRST_RENEWAL))
 
 
 def _interval(lease: float) -> float:

@@ -63,7 +63,8 @@ class EventLoop(asyncio.SelectorEventLoop):
         self._is_asleep = True
         if self._paced and timeout != 0:
             timeout = _PAUSE
-        ready = self._poll(0 if self._posted else timeout)
+        # Polling gives up the GIL, which is slow to regain from computing threads. The loop has no I/O to poll for.
+        ready = [] if self._posted or timeout == 0 else self._poll(timeout)
         self._is_asleep = False
         others = []
         for event in ready:
