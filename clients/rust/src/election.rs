@@ -2,10 +2,11 @@
 
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
+use crate::held_lock::HeldLock;
 use crate::internal::proto::{LockMode, WatchLockRequest};
 use crate::internal::{resource_name, transcode};
 use crate::lease_events::Loss;
-use crate::lock::{Acquisition, HeldLock, Lock};
+use crate::lock::{Acquisition, Lock};
 use crate::proto::LockHolder;
 use crate::{Client, time};
 use std::fmt::Display;

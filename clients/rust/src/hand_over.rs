@@ -1,10 +1,11 @@
 //! Passing a lock with a fixed lease to another process.
 
 use crate::failure::Failure;
+use crate::held_lock::{HeldLock, renewal_request};
 use crate::internal::proto::renew_lock_response::Outcome;
 use crate::internal::proto::{self, LockMode};
 use crate::lease_events::Loss;
-use crate::lock::{HeldLock, Lock, Mode, renewal_request};
+use crate::lock::{Lock, Mode};
 use crate::{Client, internal};
 use std::time::Duration;
 use tokio::time::Instant;

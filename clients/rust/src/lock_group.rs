@@ -2,10 +2,11 @@
 
 use crate::Client;
 use crate::failure::Failure;
+use crate::held_lock::HeldLock;
 use crate::internal::resource_name;
 use crate::lease::MIN_RENEWAL_INTERVAL;
 use crate::lease_events::Loss;
-use crate::lock::{Acquisition, HeldLock, Lock, LockError};
+use crate::lock::{Acquisition, Lock, LockError};
 use futures_util::future::{join_all, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeMap;
