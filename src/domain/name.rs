@@ -81,7 +81,16 @@ name!(
 name!(
     /// The name of a locked resource: 1 to 255 printable ASCII characters.
     Resource,
-    |text| printable_ascii(text, 1, "resource")
+    |text| {
+        let rule = "resource must be 1 to 255 printable ASCII characters";
+        printable_ascii(text, 1, "resource").map_err(|_| {
+            InvalidValue::invalid(match text {
+                "" => format!("{rule}, but is empty"),
+                _ if text.contains(char::is_control) => format!("{rule}, but has a control character"),
+                _ => format!("{rule}; send other text as \"utf8-sha256:\" and the lowercase hex SHA-256 of its UTF-8"),
+            })
+        })
+    }
 );
 
 name!(

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use claimlock_client::internal::resource_name;
 use clap::Args;
 
 use crate::cli::Error;
@@ -79,7 +80,7 @@ impl LogHash {
             tenant => tenant,
         };
         let hashes = match self.lock {
-            true => encryptor.all_log_hashes(&[tenant, &self.name]),
+            true => encryptor.all_log_hashes(&[tenant, &resource_name(&self.name)]),
             false => encryptor.all_log_hashes(&[tenant, &self.scope, &self.name]),
         };
         output::write(format!("{}\n", hashes.join("\n")).as_bytes())?;

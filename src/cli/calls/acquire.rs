@@ -9,6 +9,7 @@ use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
 use crate::cli::connection::{self, ConnectionArgs};
+use crate::cli::terminal::input::lock_name;
 use crate::cli::terminal::output::{self, JsonOutput};
 use crate::cli::{Error, exit};
 use crate::config::any_duration;
@@ -41,7 +42,8 @@ lock.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(in crate::cli) struct AcquireCommand {
-    /// Resource to lock, at most 255 printable ASCII characters
+    /// Resource to lock: any text without control characters
+    #[arg(value_parser = lock_name())]
     name: String,
 
     /// Lock token, 16 to 64 characters of [A-Za-z0-9_-]; reuse it to retry safely [default: random,

@@ -8,6 +8,7 @@ use claimlock_client::json;
 use clap::{ArgMatches, Args};
 
 use crate::cli::connection::ConnectionArgs;
+use crate::cli::terminal::input::lock_name;
 use crate::cli::terminal::output::{self, JsonOutput};
 use crate::cli::{Error, exit};
 
@@ -34,6 +35,7 @@ claimlock locks release.
 #[command(after_help = HELP)]
 pub(in crate::cli) struct ReleaseCommand {
     /// The locked resource
+    #[arg(value_parser = lock_name())]
     name: String,
 
     /// The token that holds the lock

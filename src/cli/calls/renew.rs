@@ -11,6 +11,7 @@ use clap::{ArgMatches, Args, Subcommand};
 
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::terminal::input::Input;
+use crate::cli::terminal::input::lock_name;
 use crate::cli::terminal::output::{self, JsonOutput};
 use crate::cli::{Error, exit};
 use crate::config::any_duration;
@@ -85,6 +86,7 @@ struct RenewClaim {
 #[command(after_help = HELP)]
 struct RenewLock {
     /// The locked resource
+    #[arg(value_parser = lock_name())]
     name: String,
 
     /// The token that holds the lock

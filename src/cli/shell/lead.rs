@@ -85,7 +85,10 @@ impl LeadCommand {
                 held.fencing_token()
             ));
             let elected = Instant::now();
-            let (ended, loss) = self.job.run(vec![held], OnExit::Terminate, signals).await;
+            let (ended, loss) = self
+                .job
+                .run(vec![held], &[], OnExit::Terminate, signals)
+                .await;
             let is_done = loss.is_none() && ended.exit_code() == 0;
             if is_done || signals.stop_requested() || matches!(ended, Termination::NotStarted(_)) {
                 return Ok(command::code(&ended));

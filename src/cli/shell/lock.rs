@@ -36,7 +36,8 @@ Examples:
       transcode film.mkv
 
 The command receives CLAIMLOCK_RESOURCE, CLAIMLOCK_FENCING_TOKEN and CLAIMLOCK_TOKEN in its \
-environment, and CLAIMLOCK_FENCING_TOKENS, a JSON object with the token of each resource. \
+environment, and CLAIMLOCK_FENCING_TOKENS, a JSON object with the token of each name. \
+CLAIMLOCK_RESOURCE is a hash if NAME is not at most 255 printable ASCII characters. \
 If a lock is lost or claimlock is killed, every process of the job gets SIGTERM, \
 then SIGKILL after --kill-after or before the lease and --lock-delay have passed, whichever comes \
 first. Check the fencing token at the resource to protect against a paused machine or a forced \
@@ -71,7 +72,7 @@ pub(in crate::cli) struct LockCommand {
     #[command(flatten)]
     job: LockedJob,
 
-    /// Another resource to lock, within the same --wait; repeat for up to 64 in total
+    /// Another resource to lock, within the same --wait; repeat for up to 1,000 in total
     #[arg(long, value_name = "RESOURCE", conflicts_with = "hold_at_least")]
     also: Vec<String>,
 
@@ -117,7 +118,7 @@ impl LockCommand {
         let code = tokio::select! {
             acquisition = self.acquire(&client) => match acquisition {
                 Ok(locks) => {
-                    let (ended, loss) = self.job.run(locks, OnExit::Detach, &mut signals).await;
+                    let (ended, loss) = self.job.run(locks, &self.also, OnExit::Detach, &mut signals).await;
                     loss.map_or(Ok(command::code(&ended)), Err)
                 }
                 Err((name, LockError::Held(by))) => self.held(&name, &by),

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use claimlock_client::internal::resource_name;
 use claimlock_client::{HeldLock, Lock, Loss};
 use clap::Args;
 use futures_util::future::{join_all, select_all};
@@ -22,7 +23,7 @@ const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 pub(super) struct LockedJob {
-    /// Resource to lock, at most 255 printable ASCII characters
+    /// Resource to lock: any text without control characters
     pub(super) name: String,
 
     #[command(flatten)]
@@ -70,18 +71,27 @@ impl LockedJob {
         }
     }
 
-    /// Runs the job and releases `locks`, which include NAME. Also returns the error for a lost lock.
+    /// Runs the job and releases `locks`, those of NAME and `also`. Also returns the error for a lost lock.
     pub(super) async fn run(
         &self,
         locks: Vec<HeldLock>,
+        also: &[String],
         on_exit: OnExit,
         signals: &mut Signals,
     ) -> (Termination, Option<Error>) {
-        let named = locks.iter().find(|lock| lock.resource() == self.name);
-        let named = named.expect("the locks include NAME");
-        let tokens = Value::from_iter(locks.iter().map(|l| (l.resource(), l.fencing_token())));
+        let find = |name: &str| {
+            let resource = resource_name(name);
+            let lock = locks.iter().find(|lock| lock.resource() == resource);
+            lock.expect("every name is locked")
+        };
+        let named = find(&self.name);
+        let names = also
+            .iter()
+            .map(String::as_str)
+            .chain([&self.name, named.resource()]);
+        let tokens = Value::from_iter(names.map(|name| (name, find(name).fencing_token())));
         let variables = [
-            ("CLAIMLOCK_RESOURCE", self.name.clone()),
+            ("CLAIMLOCK_RESOURCE", named.resource().to_owned()),
             ("CLAIMLOCK_FENCING_TOKEN", named.fencing_token().to_string()),
             ("CLAIMLOCK_FENCING_TOKENS", tokens.to_string()),
             ("CLAIMLOCK_TOKEN", named.token().to_owned()),

@@ -1,10 +1,12 @@
-//! Bytes from a file or standard input.
+//! Arguments: lock names, and bytes from a file or standard input.
 
 use std::convert::Infallible;
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use claimlock_client::internal::resource_name;
+use clap::builder::{StringValueParser, TypedValueParser};
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
@@ -16,6 +18,11 @@ use crate::text_file;
 /// The error for invalid input, which it may quote.
 pub(in crate::cli) fn usage(message: impl AsRef<str>) -> Error {
     SettingsError::new(printable(message.as_ref())).into()
+}
+
+/// Parses a lock's name into the form that the server knows.
+pub(in crate::cli) fn lock_name() -> impl TypedValueParser<Value = String> {
+    StringValueParser::new().map(|name| resource_name(&name))
 }
 
 /// A file argument; `-` means standard input.

@@ -1736,7 +1736,8 @@ func (*Abandoned) Descriptor() ([]byte, []int) {
 type AcquireLockRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Tenant string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// The name of the lock: 1 to 255 printable ASCII characters.
+	// The name of the lock: 1 to 255 printable ASCII characters. For any other text, send
+	// "utf8-sha256:" and the lowercase hex SHA-256 of its UTF-8, as the client libraries do.
 	Resource string `protobuf:"bytes,2,opt,name=resource,proto3" json:"resource,omitempty"`
 	// 16 to 64 characters from [A-Za-z0-9_-], unique per acquisition. If empty, the server generates
 	// a token.

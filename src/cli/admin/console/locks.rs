@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use claimlock_client::Failure;
 use claimlock_client::internal::proto::{ListLockWaitersRequest, LockHolder, LockInfo};
+use claimlock_client::internal::resource_name;
 use maud::{Markup, html};
 
 use super::super::locks::mode;
@@ -23,7 +24,7 @@ pub(super) async fn list(context: &Context<'_>) -> Result<Markup, Failure> {
         @if context.has("paused") {
             (view::search(context, &[("prefix", "Resource starts with"), ("tenant", "Tenant")], &["paused"]))
         } @else if context.has("prefix") {
-            p.notice { "Only resources that start with " (text(context.get("prefix"))) }
+            p.notice { "Only resources that start with " (text(&resource_name(context.get("prefix")))) }
         }
         @if !page.items.is_empty() { (holders(context, &page.items)) }
         @if page.items.iter().any(|lock| lock.holders.len() >= 10) { p.muted { "Open a shared lock to see more than 10 holders." } }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use claimlock_client::Failure;
 use claimlock_client::internal::proto::{ListLocksRequest, ListUncertainClaimsRequest, LockInfo};
+use claimlock_client::internal::resource_name;
 
 use super::super::records::claim::Claim;
 use super::super::records::search;
@@ -62,7 +63,7 @@ pub(super) async fn locks(
     let request = ListLocksRequest {
         tenant: context.tenant().to_owned(),
         all_tenants: context.tenant().is_empty(),
-        resource_prefix: context.get("prefix").to_owned(),
+        resource_prefix: resource_name(context.get("prefix")),
         page_size: page_size.into(),
         page_token,
     };

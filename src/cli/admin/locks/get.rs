@@ -9,6 +9,7 @@ use clap::{ArgMatches, Args};
 use super::{details, fetch, mode, to_json};
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::terminal::humanize::{duration, text};
+use crate::cli::terminal::input::lock_name;
 use crate::cli::terminal::output::{self, Format, TableOutput, note};
 use crate::cli::terminal::table::Table;
 use crate::cli::{Error, exit};
@@ -35,6 +36,7 @@ JSON output is the LockInfo message. With --waiters, it is the ListLockWaitersRe
 #[command(after_help = HELP)]
 pub(super) struct Get {
     /// The locked resource
+    #[arg(value_parser = lock_name())]
     name: String,
 
     /// Show only the waiters

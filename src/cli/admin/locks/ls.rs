@@ -3,11 +3,13 @@
 use std::process::ExitCode;
 
 use claimlock_client::internal::proto::{ListLocksRequest, LockInfo};
+use claimlock_client::internal::resource_name;
 use clap::{ArgMatches, Args};
 
 use super::{mode, to_json};
 use crate::cli::terminal::humanize::{NONE, duration, text};
 use crate::cli::terminal::listing::{ListArgs, Listing, Page};
+use crate::cli::terminal::output::note;
 use crate::cli::{Error, exit};
 
 const HELP: &str = concat!(
@@ -42,6 +44,10 @@ pub(super) struct Ls {
 impl Ls {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let client = self.list.client(matches)?;
+        let prefix = resource_name(&self.list.prefix);
+        if prefix != self.list.prefix {
+            note("names with such text are hashed, so --prefix matches only a whole name");
+        }
         let listing = Listing {
             format: self.list.output.format,
             limit: self.list.limit,
@@ -55,7 +61,7 @@ impl Ls {
         let page = async |page_size, page_token| {
             let request = ListLocksRequest {
                 all_tenants: self.list.all_tenants,
-                resource_prefix: self.list.prefix.clone(),
+                resource_prefix: prefix.clone(),
                 page_size,
                 page_token,
                 ..Default::default()

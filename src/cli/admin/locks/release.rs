@@ -9,6 +9,7 @@ use serde_json::json;
 use super::{details, fetch, to_json};
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::terminal::confirm::{Confirm, not_applied};
+use crate::cli::terminal::input::lock_name;
 use crate::cli::terminal::output::{self, Format, TableOutput};
 use crate::cli::{Error, exit};
 
@@ -42,6 +43,7 @@ reason is recorded in the server's audit log.
 #[command(after_help = HELP)]
 pub(super) struct Release {
     /// The locked resource
+    #[arg(value_parser = lock_name())]
     name: String,
 
     /// Reason for the audit log, at most 1 KiB

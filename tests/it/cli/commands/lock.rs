@@ -42,13 +42,48 @@ async fn several_resources() {
     f.call(acquire("c", "x")).await.acquired();
     sh.fails(75, "lock b --also c -- true", &["c is held"])
         .await;
-    sh.fails(2, "lock b --also b -- true", &["twice"]).await;
-    let many = String::from_iter((1..64).map(|n| format!(" --also {n}")));
-    sh.fails(2, &format!("lock b --also a {many} -- true"), &["1 to 64"])
-        .await;
+    sh.exits(0, "lock b --also b -- true").await;
+    let many = String::from_iter((1..1000).map(|n| format!(" --also {n}")));
+    sh.fails(
+        2,
+        &format!("lock b --also a {many} -- true"),
+        &["at most 1000"],
+    )
+    .await;
     let (wrapper, _) = start_job(&sh, &format!("lock b {many} -- sh wait")).await;
     f.force_release("7", 0).await;
     assert_contains(&wrapper.exits(76).await.stderr, &["lock 7 was lost"]);
+}
+
+#[tokio::test]
+async fn commands_accept_either_form_of_a_name() {
+    const HASHED: &str =
+        "utf8-sha256:d41a5dfa34e28e3940b87bc68ba164b13fc82e6f68a254fcc89ddc0be2ed69bd";
+    const NAME: &str = "digest:Zoë";
+    let (_f, sh) = setup().await;
+    for (number, (name, other)) in [(NAME, HASHED), (HASHED, NAME)].into_iter().enumerate() {
+        let token = format!("--token a-token-of-the-test-{number}");
+        sh.exits(0, &format!("acquire {name} {token}")).await;
+        sh.exits(75, &format!("lock {other} -- true")).await;
+        for command in ["locks get", "locks watch --once", "locks ls --prefix"] {
+            let stdout = sh.stdout(0, &format!("{command} {other}")).await;
+            assert_contains(&stdout, &[" pid "]);
+        }
+        sh.exits(0, &format!("renew lock {other} {token}")).await;
+        sh.exits(0, &format!("release {other} {token}")).await;
+        sh.exits(0, &format!("acquire {name}")).await;
+        sh.exits(0, &format!("locks release {other} --reason test --yes"))
+            .await;
+        for command in ["lock", "lead"] {
+            let line = format!("{command} {name} -- printenv CLAIMLOCK_RESOURCE");
+            assert_eq!(sh.stdout(0, &line).await.trim(), HASHED);
+        }
+    }
+    let line = format!("lock {NAME} --also {HASHED} -- printenv CLAIMLOCK_FENCING_TOKENS");
+    let tokens = sh.exits(0, &line).await.json();
+    assert_eq!(tokens[NAME].as_i64().unwrap(), tokens[HASHED]);
+    let log_hash = async |name| sh.stdout(0, &format!("log-hash --lock {name}")).await;
+    assert_eq!(log_hash(NAME).await, log_hash(HASHED).await);
 }
 
 #[tokio::test]

@@ -765,7 +765,8 @@ export type AcquireLockRequest = Message<"claimlock.v1.AcquireLockRequest"> & {
   tenant: string;
 
   /**
-   * The name of the lock: 1 to 255 printable ASCII characters.
+   * The name of the lock: 1 to 255 printable ASCII characters. For any other text, send
+   * "utf8-sha256:" and the lowercase hex SHA-256 of its UTF-8, as the client libraries do.
    *
    * @generated from field: string resource = 2;
    */
