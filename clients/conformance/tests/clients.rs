@@ -241,6 +241,7 @@ fn checkout() -> Vec<Trial> {
         pytest("python", "rolling_deployment", ""),
         pytest("python", "hosting", ""),
         pytest("python", "manual", ""),
+        pytest("python", "lock_patterns", ""),
         pytest("python", "tools", ""),
         pytest("python", "operator_setup", ""),
         pytest("python", "exports", ""),

@@ -13,6 +13,18 @@
     - {do: handOver, with: {of: a}, ok: {outcome: lost, reason: NOT_RENEWED}}
     - {direct: GetLock, with: {resource: r}, eventually: {lock: {$absent: true}}, within: 3000}
 
+- name: fixed lease starts after the wait
+  alsoOnQuorum: true
+  steps:
+    - {direct: AcquireLock, with: {resource: r, lockToken: somebody-elses-1}, ok: {acquired: {$present: true}}}
+    - {do: lock, with: {as: a, resource: r, leaseMs: 4000, waitMs: 30000, renew: false}, started: a}
+    - {direct: GetLock, with: {resource: r}, eventually: {lock: {queueLength: 1}}}
+    - pass: 1000
+    - mark: freed
+    - {direct: ReleaseLock, with: {resource: r, lockToken: somebody-elses-1}, ok: {released: {$present: true}}}
+    - {await: a, ok: {outcome: acquired}}
+    - {do: lost, with: {of: a}, ok: {reason: NOT_RENEWED}, since: freed, notBefore: 3100, within: 8000}
+
 - name: fixed lease sends nothing by itself
   standIn:
     AcquireLock: [{response: {acquired: {lockToken: the-token-of-the-stub, fencingToken: "7", leaseLeft: 1.5s}}}]
@@ -119,13 +131,16 @@
 - name: fixed lease is adopted from any program
   alsoOnQuorum: true
   steps:
+    # A driver's first call can be slow.
+    - {do: leader, with: {resource: r}, ok: {leader: null}}
     - direct: AcquireLock
       with: {tenant: acme, resource: "a: b", lockToken: handed-over-token, lease: 3s}
       ok: {acquired: {fencingToken: {$save: fence}}}
+    - mark: adopted
     - do: adopt
       with: {as: a, ticket: "lock1:acme:exclusive:3000:handed-over-token:a: b"}
       ok: {outcome: acquired, fencingToken: "${fence}"}
-    - {do: lost, with: {of: a}, ok: {reason: NOT_RENEWED}, notBefore: 2000, within: 6000}
+    - {do: lost, with: {of: a}, ok: {reason: NOT_RENEWED}, since: adopted, notBefore: 2500, within: 7000}
     - {direct: GetLock, with: {tenant: acme, resource: "a: b"}, eventually: {lock: {$absent: true}}}
     - {do: adopt, with: {as: b, ticket: "lock1:acme:exclusive:3000:handed-over-token:a: b"}, ok: {outcome: lost}}
     - {do: adopt, with: {as: b, ticket: "lock1:acme:exclusive:3000:a-token-never-granted:a: b"}, ok: {outcome: lost}}
