@@ -66,7 +66,7 @@ async fn commands_accept_either_form_of_a_name() {
         sh.exits(0, &format!("acquire {name} {token}")).await;
         sh.exits(75, &format!("lock {other} -- true")).await;
         for command in ["locks get", "locks watch --once", "locks ls --prefix"] {
-            let stdout = sh.stdout(0, &format!("{command} {other}")).await;
+            let stdout = sh.exits(0, &format!("{command} {other}")).await.stdout;
             assert_contains(&stdout, &[" pid "]);
         }
         sh.exits(0, &format!("renew lock {other} {token}")).await;
@@ -76,7 +76,7 @@ async fn commands_accept_either_form_of_a_name() {
             .await;
         for command in ["lock", "lead"] {
             let line = format!("{command} {name} -- printenv CLAIMLOCK_RESOURCE");
-            assert_eq!(sh.stdout(0, &line).await.trim(), HASHED);
+            assert_eq!(sh.exits(0, &line).await.stdout.trim(), HASHED);
         }
     }
     let line = format!("lock {NAME} --also {HASHED} -- printenv CLAIMLOCK_FENCING_TOKENS");
