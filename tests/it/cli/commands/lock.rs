@@ -120,8 +120,12 @@ async fn spawn_failure_leaves_the_lock_free() {
 #[tokio::test]
 async fn usage_errors() {
     let (_f, sh) = setup().await;
-    let too_long = format!("lock {} -- true", "n".repeat(256));
-    sh.fails(2, &too_long, &["resource"]).await;
+    sh.fails(
+        2,
+        "lock a\u{7f}b -- true",
+        &["resource", "control character"],
+    )
+    .await;
     for line in [
         "lock",
         "lock r",
