@@ -23,6 +23,7 @@ from ...v1 import coordination_pb2 as pb
 from ..transport import failure
 from ..transport.call import ATTEMPT_TIMEOUT, MAX_BACKOFF, Backoff
 from ..transport.channel import Channel
+from ..transport.stream import QueuedMessage
 from ..transport.transport import KeepAliveStream, Transport
 from ..transport.wire import FOREVER, from_wire, loss
 from .lease import LeaseEvents, Renewal, Renewed
@@ -175,7 +176,7 @@ class KeepAlive:
         self._opened_at = 0.0
         self._last_message_at = 0.0
         # Pending requests with their send times, oldest first.
-        self._waiting: dict[int, tuple[float, Lease, _ResponseFuture, bool]] = {}
+        self._waiting: dict[int, tuple[float, Lease, _ResponseFuture, bool, QueuedMessage[Any]]] = {}
         self._last_request_id = 0
         # Streams opened in total and since the last response, and the reconnect backoff.
         self._number = 0
@@ -238,8 +239,7 @@ class KeepAlive:
         assert self._stream is not None, "no open stream"
         self._last_request_id += 1
         message.request_id = self._last_request_id
-        self._waiting[message.request_id] = (self._now(), lease, future, detaches)
-        self._stream.send(message)
+        self._waiting[message.request_id] = (self._now(), lease, future, detaches, self._stream.send(message))
 
     async def _run(self) -> None:
         try:
@@ -281,11 +281,11 @@ class KeepAlive:
 
         def on_message(message: pb.KeepAliveResponse) -> None:
             if message.HasField("renewed") and (request := waiting.get(message.request_id)):
-                sent, lease, future, detaches = request
+                sent, lease, future, detaches, queued = request
                 # A busy server responds to a renewal that has timed out sooner than to its fallback. A replaced
                 # stream proves nothing about an end_on_close lease.
                 if future.done() and not detaches and lease.end_on_close is None:
-                    lease.events.renewed_late = (sent, from_wire(message.renewed.lease_left))
+                    lease.events.renewed_late = (sent, Renewed(from_wire(message.renewed.lease_left), queued.taken_at))
                     lease.events.wake()
             if is_current():
                 self._on_message(message)
@@ -333,7 +333,7 @@ class KeepAlive:
             stream.close()
         self._stream = None
         waiting, self._waiting = self._waiting, {}
-        for _, _, future, _ in waiting.values():
+        for _, _, future, *_ in waiting.values():
             if not future.done():
                 future.set_result(None)
 
@@ -378,17 +378,18 @@ class KeepAlive:
             if outcome == "lost":
                 self._leases.lost(key_of(message.lease_ref), loss(message.lost))
             return
-        _, lease, future, detaches = waiting
-        response = None if detaches else self._response(lease, message, outcome)
+        _, lease, future, detaches, queued = waiting
+        response = None if detaches else self._response(lease, message, queued.taken_at)
         # The renewal may have fallen back to a unary RPC.
         if not future.done():
             future.set_result(response)
 
-    def _response(self, lease: Lease, message: pb.KeepAliveResponse, outcome: str | None) -> Renewal | CallFailed:
+    def _response(self, lease: Lease, message: pb.KeepAliveResponse, sent: float) -> Renewal | CallFailed:
+        outcome = message.WhichOneof("outcome")
         if outcome == "renewed":
             lease.is_disconnected = False
             lease.bound_to &= {self._number}
-            return Renewed(from_wire(message.renewed.lease_left))
+            return Renewed(from_wire(message.renewed.lease_left), sent)
         if outcome == "lost":
             lost = loss(message.lost)
             self._leases.lost(lease.key, lost)

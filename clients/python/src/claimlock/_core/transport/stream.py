@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import queue
 import threading
@@ -112,15 +113,19 @@ def reset_after_fork() -> None:
 class QueuedMessage(Generic[Sent]):
     """A message that can be taken once, either to send it or to cancel it."""
 
-    __slots__ = ("_message",)
+    __slots__ = ("_message", "taken_at")
 
     def __init__(self, message: Sent) -> None:
         self._message = [message]
+        self.taken_at = -math.inf
+        """When it left the queue. The server cannot have received it earlier."""
 
     def take(self) -> Sent | None:
         # list.pop is atomic, so only one thread gets the message.
         with contextlib.suppress(IndexError):
-            return self._message.pop()
+            message = self._message.pop()
+            self.taken_at = clock.monotonic()
+            return message
         return None
 
 
