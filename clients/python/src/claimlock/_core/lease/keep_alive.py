@@ -214,6 +214,10 @@ class KeepAlive:
             response.set_result(None)
         return response
 
+    def is_drained(self) -> bool:
+        """Whether the server has drained the stream, and the next one is about to open."""
+        return self._ended is not None and self._ended.done() and self._ended.result()[0] is _EndReason.DRAINING
+
     def on_timeout(self, sent: float) -> None:
         """Replaces the stream if it has been silent since a renewal was sent."""
         if self._stream is not None and self._last_message_at < sent:
@@ -464,6 +468,7 @@ class StreamRenewal:
         """
         loop = asyncio.get_running_loop()
         backoff = Backoff()
+        reopen_by = (loop.time() + deadline) / 2
         while True:
             timeout = min((deadline - loop.time()) / 2, self._timeout)
             response = await self._response(max(timeout, 0.0))
@@ -479,6 +484,9 @@ class StreamRenewal:
             elif self.lease.is_disconnected:
                 # A unary renewal would not stop the server from ending the lease with the broken stream.
                 raise failure.stream_is_down()
+            elif self._keep_alive.is_drained() and loop.time() < reopen_by:
+                # A drain is routine, and unary calls wait for the GIL more often than the next stream will.
+                await asyncio.sleep(_TURN)
             else:
                 return await by_call(deadline)
 
