@@ -93,14 +93,14 @@ func New(config Config) (*Client, error) {
 // Work that the client runs, as in [Do], [Client.WithLock] or middleware, gets up to 2 s to return. If it is still
 // running then, its lease is left to expire and Close returns an error. Shut down servers and schedulers first.
 //
-// Close neither releases a lock with a [LockOptions.FixedLease] nor waits for its work.
+// A lock with a [LockOptions.FixedLease] is released only if it belongs to such work.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
 		c.mu.Lock()
 		c.setClosing()
 		for l := range c.leases {
 			l.loseLocked(&LeaseLostError{Reason: LossReleased, Detail: "the client was closed"})
-			if !l.isManagedLocked() {
+			if !l.isManagedLocked() && !l.working.Load() {
 				continue
 			}
 			c.tasks.Go(func() {

@@ -206,11 +206,13 @@ func (g *LockGroup) releaseAll(ctx context.Context) error {
 	}
 	// One task covers all releases, so that Close cannot come between them.
 	return g.client.detached(ctx, func(ctx context.Context) error {
-		return errors.Join(g.each(func(l *Lock) error {
+		errs := g.each(func(l *Lock) error {
 			l.lease.lose(&LeaseLostError{Reason: LossReleased, Detail: "the locks were released"})
 			_, err := l.release(ctx)
 			return err
-		})...)
+		})
+		// In an outage, every lock has the same error.
+		return errors.Join(slices.CompactFunc(errs, func(a, b error) bool { return fmt.Sprint(a) == fmt.Sprint(b) })...)
 	})
 }
 

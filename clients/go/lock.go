@@ -143,6 +143,12 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 			if l.lease.working.Load() {
 				return errStillRunning
 			}
+			c.mu.Lock()
+			expires := l.lease.expires
+			c.mu.Unlock()
+			if l.lease.fixed && time.Now().After(expires) {
+				return nil // Releasing would skip its lock delay.
+			}
 			return release(ctx)
 		},
 	}

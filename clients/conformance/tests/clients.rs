@@ -58,13 +58,10 @@ enum Gate {
     Smoke,
 }
 
-const SMOKE_FILES: [&str; 12] = [
+const SMOKE_FILES: [&str; 9] = [
     "data_loss",
     "every_call",
     "first_and_replay",
-    "fixed_leases",
-    "lock_groups",
-    "lock_names",
     "marks_and_redirects",
     "own_completion",
     "renewal_connection",
@@ -72,6 +69,9 @@ const SMOKE_FILES: [&str; 12] = [
     "users",
     "valid_retries",
 ];
+
+/// The gate also runs these for Java, so that it covers them in every language.
+const LOCK_FILES: [&str; 2] = ["fixed_leases", "lock_names"];
 
 /// The other `calls` clients also have a smoke run over Pipeline.
 const UNARY_ONLY: [&str; 2] = ["go", "java"];
@@ -142,7 +142,9 @@ fn conformance() -> Vec<Trial> {
                 if pipeline && (suite != "calls" || UNARY_ONLY.contains(&client)) {
                     continue;
                 }
-                let in_gate = (gate == Gate::Full && !pipeline) || SMOKE_FILES.contains(&&*stem);
+                let in_gate = (gate == Gate::Full && !pipeline)
+                    || SMOKE_FILES.contains(&&*stem)
+                    || (client == "java" && LOCK_FILES.contains(&&*stem));
                 let tier = if in_gate { "conformance" } else { "matrix" };
                 let transport = if pipeline { "pipeline" } else { suite };
                 let name = format!("{tier}::{client}::{transport}::{group}");

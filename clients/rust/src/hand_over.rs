@@ -44,7 +44,7 @@ impl Client {
     /// fixed. Returns the [`Loss`] if it has expired or was released; it is never acquired again.
     ///
     /// Everyone who adopts a ticket holds the lock. If the ticket comes in a message that can be
-    /// delivered twice, claim the message first.
+    /// delivered twice, claim the message first. Its fenced transactions have the default idle timeout.
     ///
     /// # Errors
     ///

@@ -77,7 +77,7 @@ export async function adopt(context: Context, ticket: string, options: CallOptio
   }
   const { leaseLeft, fencingToken } = outcome.value;
   const granted = create(LockAcquiredSchema, { ...nameOf(message), leaseLeft, fencingToken, alreadyHeld: true });
-  const lock = new AcquiredLock(context, message, { renew: false }, granted, sent);
+  const lock = new AcquiredLock(context, resource, message, { renew: false }, granted, sent);
   lock.signal.throwIfAborted();
   return lock;
 }
@@ -105,7 +105,7 @@ async function requestLock(
           break;
         }
         const granted = first === undefined ? outcome.value : { ...first, leaseLeft, waited: undefined };
-        return new AcquiredLock(context, message, options, granted, sent);
+        return new AcquiredLock(context, resource, message, options, granted, sent);
       }
       case "held":
         if (waiting.isExhausted) {
@@ -114,7 +114,7 @@ async function requestLock(
         await waiting.pause(outcome.value.retryAfter, signal);
         break;
       case "lost":
-        throw toLeaseLost(outcome.value, describeLock(message.resource));
+        throw toLeaseLost(outcome.value, describeLock(resource));
       default:
         throw unknownOutcome("AcquireLock");
     }
@@ -133,6 +133,8 @@ export class AcquiredLock implements FixedLock {
   readonly #context: Context;
   readonly #message: WireAcquireLockRequest;
   readonly #granted: LockAcquired;
+  /** For errors, with the name as the caller gave it. */
+  readonly #label: string;
   readonly #renewer: LeaseRenewer;
   /** Undefined for a fixed lease, which never joins the keep-alive stream. */
   readonly #managed: ManagedLease | undefined;
@@ -141,6 +143,7 @@ export class AcquiredLock implements FixedLock {
 
   constructor(
     context: Context,
+    name: string,
     message: WireAcquireLockRequest,
     { renew, endOnClose = false }: LockOptions,
     granted: LockAcquired,
@@ -151,7 +154,8 @@ export class AcquiredLock implements FixedLock {
     this.#granted = granted;
     const { resource, lease, lockDelay } = message;
     const { tenant, lockToken } = this.#message;
-    const label = describeLock(resource);
+    const label = describeLock(name);
+    this.#label = label;
     const terms = {
       label,
       lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
@@ -254,7 +258,7 @@ export class AcquiredLock implements FixedLock {
   async #sendRenewal(milliseconds: number | undefined, options: CallOptions): Promise<Renewal> {
     const lease = toWire(milliseconds, "lease") ?? this.#message.lease;
     const request = create(RenewLockRequestSchema, { ...nameOf(this.#message), lease });
-    return parseRenewal(await this.#context.rpc.call(renewLock, request, options), describeLock(this.resource));
+    return parseRenewal(await this.#context.rpc.call(renewLock, request, options), this.#label);
   }
 
   handOver(): string {
@@ -289,7 +293,7 @@ export class AcquiredLock implements FixedLock {
         case "released":
           return { freeIn: fromWire(outcome.value.freeIn) };
         case "lost":
-          throw toLeaseLost(outcome.value, describeLock(this.resource));
+          throw toLeaseLost(outcome.value, this.#label);
         default:
           throw unknownOutcome("ReleaseLock");
       }

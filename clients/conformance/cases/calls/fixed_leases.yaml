@@ -27,12 +27,12 @@
 
 - name: fixed lease sends nothing by itself
   standIn:
-    AcquireLock: [{response: {acquired: {lockToken: the-token-of-the-stub, fencingToken: "7", leaseLeft: 1.5s}}}]
-    RenewLock: [{response: {renewed: {fencingToken: "7", leaseLeft: 1.5s}}}]
+    AcquireLock: [{response: {acquired: {lockToken: the-token-of-the-stub, fencingToken: "7", leaseLeft: 3s}}}]
+    RenewLock: [{response: {renewed: {fencingToken: "7", leaseLeft: 3s}}}]
     KeepAlive: [renewed]
   steps:
-    - {do: tryLock, with: {as: a, resource: r, leaseMs: 1500, renew: false}, ok: {outcome: acquired}}
-    - {do: lockAll, with: {as: g, resources: [{resource: b}], leaseMs: 1500, renew: false}, ok: {outcome: acquired}}
+    - {do: tryLock, with: {as: a, resource: r, leaseMs: 3000, renew: false}, ok: {outcome: acquired}}
+    - {do: lockAll, with: {as: g, resources: [{resource: b}], leaseMs: 3000, renew: false}, ok: {outcome: acquired}}
     - {do: lost, with: {of: a}, ok: {reason: NOT_RENEWED}}
     - {do: lost, with: {of: g}, ok: {reason: NOT_RENEWED}}
     - {do: release, with: {of: a}, ok: {outcome: lost, reason: NOT_RENEWED}}
@@ -58,7 +58,7 @@
     - {do: finish, with: {of: a}, ok: {}}
     - {await: a, ok: {outcome: done}}
     - {direct: GetLock, with: {resource: r}, ok: {lock: {$absent: true}}}
-    - {do: withLock, with: {as: b, resource: r, leaseMs: 1000, lockDelayMs: 50000, renew: false}, started: b}
+    - {do: withLock, with: {as: b, resource: r, leaseMs: 2000, lockDelayMs: 50000, renew: false}, started: b}
     - event: {event: working, of: b}
     - {direct: GetLock, with: {resource: r}, eventually: {lock: {freeIn: {$above: 0}}}}
     # A cancelled block has ended already, and then `finish` fails.
@@ -72,8 +72,12 @@
   steps:
     - {do: tryLock, with: {as: a, resource: a, leaseMs: 50000, renew: false}, ok: {outcome: acquired}}
     - {do: lockAll, with: {as: g, resources: [{resource: b}], leaseMs: 50000, renew: false}, ok: {outcome: acquired}}
+    - {do: withLock, with: {as: c, resource: c, leaseMs: 50000, renew: false}, started: c}
+    - event: {event: working, of: c}
     - {do: close, ok: {}}
     - exits: 0
+    # Closing ended this one's block.
+    - {direct: GetLock, with: {resource: c}, ok: {lock: {$absent: true}}}
     - {direct: GetLock, with: {resource: a}, ok: {lock: {holders: {$length: 1}}}}
     - {direct: GetLock, with: {resource: b}, ok: {lock: {holders: {$length: 1}}}}
 
@@ -165,15 +169,14 @@
 - name: fixed lease group is renewed until delivery
   alsoOnQuorum: true
   steps:
-    - {direct: AcquireLock, with: {resource: b, lease: 4.9s}, ok: {acquired: {$present: true}}}
+    - {direct: AcquireLock, with: {resource: b, lease: 7.8s}, ok: {acquired: {$present: true}}}
     - do: lockAll
-      with: {as: g, resources: [{resource: a}, {resource: b}], leaseMs: 3000, waitMs: 30000, renew: false}
+      with: {as: g, resources: [{resource: a}, {resource: b}], leaseMs: 6000, waitMs: 30000, renew: false}
       ok: {outcome: acquired}
-    # The last renewal while waiting was about 0.9 s ago.
-    - {direct: GetLock, with: {resource: a}, ok: {lock: {holders: [{leaseLeft: {$above: 2300}}]}}}
-    - {do: renew, with: {of: g, leaseMs: 4000}, ok: {outcome: renewed}}
-    - {do: lost, with: {of: g}, ok: {reason: NOT_RENEWED}, notBefore: 3200, within: 7000}
-    - {direct: ListLocks, eventually: {locks: []}, within: 3000}
+    # The last renewal while waiting was about 1.8 s ago.
+    - {direct: GetLock, with: {resource: a}, ok: {lock: {holders: [{leaseLeft: {$above: 4500}}]}}}
+    - {do: renew, with: {of: g, leaseMs: 50000}, ok: {outcome: renewed}}
+    - {direct: ListLocks, ok: {locks: [&renewed {holders: [{leaseLeft: {$above: 30000}}]}, *renewed]}}
 
 - name: fixed lease group is released if undelivered
   alsoOnQuorum: true

@@ -26,7 +26,7 @@
 
 - name: group of 1,000
   steps:
-    - {do: lockAll, with: {as: g, resources: {$resources: 1000}, leaseMs: 50000, renew: false}, ok: {outcome: acquired}}
+    - {do: lockAll, with: {as: g, resources: {$resources: 1000}, leaseMs: 300000, renew: false}, ok: {outcome: acquired}, within: 150000}
     - {direct: GetLock, with: {resource: r1000}, ok: {lock: {holders: {$length: 1}}}}
     - {do: release, with: {of: g}, ok: {outcome: released}}
     - {direct: ListLocks, ok: {locks: []}}

@@ -528,7 +528,7 @@ class AsyncHeldLock:
         self._lock.leave()
 
     async def __aenter__(self) -> AsyncHeldLock:
-        self._lock.mark_running()
+        self._lock.is_running = True
         if self._canceller:
             self._canceller.start()
         return self
@@ -576,7 +576,7 @@ class AsyncLockGroup(group.GroupHandle):
 
     async def __aenter__(self) -> AsyncLockGroup:
         for lock in self._group.locks:
-            lock.mark_running()
+            lock.is_running = True
         if self._canceller:
             self._canceller.start()
         return self

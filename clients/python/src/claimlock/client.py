@@ -681,7 +681,7 @@ class HeldLock:
 
     def __enter__(self) -> HeldLock:
         transaction.warn_about_lock()
-        self._lock.mark_running()
+        self._lock.is_running = True
         return self
 
     def __exit__(
@@ -727,7 +727,7 @@ class LockGroup(group.GroupHandle):
     def __enter__(self) -> LockGroup:
         transaction.warn_about_lock()
         for lock in self._group.locks:
-            lock.mark_running()
+            lock.is_running = True
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -199,7 +199,9 @@ class Core:
                 first.ClearField("waited")
                 granted = first
             kind = LockCore if lock.renew else fixed_lock.FixedLockCore
-            return HandleRef(kind(connection, message, lock.end_on_close, granted, sent, is_generated))
+            held = kind(connection, message, lock.end_on_close, granted, sent, is_generated)
+            held.what = f"the lock on {lock.resource!r}"  # Errors have the name as given, not its hash.
+            return HandleRef(held)
         if which == "lost":
             raise lease_lost(f"the lock on {lock.resource!r}", wire.loss(response.lost))
         raise _held(lock.resource, response.held)

@@ -12,7 +12,7 @@ from ..request import LockRequest
 from ..v1 import coordination_pb2 as pb
 from .connection import Connection
 from .handles import LockCore
-from .lease.loss import NOT_RENEWED, lease_lost
+from .lease.loss import CLOSED, NOT_RENEWED, lease_lost
 from .transport import failure, wire
 from .util import clock
 
@@ -66,13 +66,11 @@ class FixedLockCore(LockCore):
         if self.is_settled:
             raise failure.was_closed()
 
-    def mark_running(self) -> None:
-        """Does nothing, because closing the client neither releases this lock nor waits for its work."""
-
     def hand_over(self) -> str:
         self.check()
         self.raise_unless_held()
         self._is_handed_over = self._is_released = True
+        self.loss.valid_until(math.inf)
         self.leave()
         message = self._message
         mode = "shared" if message.mode == pb.LOCK_MODE_SHARED else "exclusive"
@@ -85,7 +83,10 @@ class FixedLockCore(LockCore):
             return 0.0
         # Releasing a lost lock would skip its lock delay. An undelivered one has no work for the delay to protect.
         if self._is_delivered and not self._is_released:
-            self.raise_if_lost()
+            if self.loss.loss is not CLOSED:
+                self.raise_if_lost()
+            elif clock.monotonic() >= self._until:
+                raise lease_lost(self.what, NOT_RENEWED)
         return await super().release()
 
     def release_in_background(self, was_delivered: bool = True) -> None:

@@ -487,10 +487,6 @@ class LockCore(Held):
         lock = pb.LockRef(resource=self.resource, lock_token=self._message.lock_token)
         return pb.LeaseRef(tenant=self._message.tenant, lock=lock)
 
-    def mark_running(self) -> None:
-        """Records that a ``with`` block has started. Thread-safe."""
-        self.is_running = True
-
     def lease_error(self) -> LeaseLost | None:
         return lease_lost(self.what, _SETTLED) if self._is_released else super().lease_error()
 

@@ -142,7 +142,7 @@ async def fence(locks: Sequence[LockCore], tx: object, idle_timeout: Duration | 
     await db.query("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE", is_step=False)
     for lock, holder in zip(locks, holders, strict=True):
         # Checking the whole group before every statement would take quadratic time.
-        checked = locks if lock in (locks[0], locks[-1]) else [lock]
+        checked = locks if lock is locks[-1] else [lock]
         lost = next(filter(None, (each.lease_error() for each in checked)), None)
         # A known loss is sent too, so that the transaction aborts even if the caller catches the error.
         arguments = to_arguments({**holder, "is_held": lost is None}, idle_timeout_ms=idle_timeout)

@@ -146,7 +146,7 @@ public final class DistributedLock extends Lease implements Fenceable {
     var left = renewed(response).getLeaseLeft();
     renewer.clock.extend(call.sentAt, Durations.nanos(left));
     checkOwned();
-    return Durations.fromProto(left);
+    return Duration.ofNanos(Math.max(0, renewer.clock.validUntil() - Durations.now()));
   }
 
   /**
@@ -285,13 +285,20 @@ public final class DistributedLock extends Lease implements Fenceable {
    */
   void deliver() {
     outlivesClient = true;
-    whenLost().thenRun(this::finish);
+    whenLost()
+        .thenRun(
+            () -> {
+              // Running work may still release it while the client is closing.
+              if (!session.closing.equals(renewer.clock.loss())) {
+                finish();
+              }
+            });
   }
 
   @Override
   void signalClosing() {
     super.signalClosing();
-    if (outlivesClient) {
+    if (outlivesClient && !isRunning) {
       finish();
     } else if (isRunning) {
       // Detaches the lease from its stream, which would otherwise end an end-on-close lock.
@@ -310,10 +317,13 @@ public final class DistributedLock extends Lease implements Fenceable {
   private void releaseIfValid() {
     renewer.clock.stop();
     LeaseLostException loss = renewer.clock.loss();
+    if (isHandedOver) {
+      return;
+    }
     if (loss == null
         || loss.equals(session.termEnded)
         || (loss.equals(session.closing) && Durations.now() < renewer.clock.validUntil())) {
-      release();
+      releaseEvenIfLost();
     } else {
       finish();
     }
