@@ -20,6 +20,8 @@ use crate::config::any_duration;
 const LOSS_DETECTION_TIME: Duration = Duration::from_secs(5);
 /// The server's limit.
 const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
+/// Linux cannot start a program if a variable and its name exceed 128 KiB.
+const MAX_VARIABLE_LENGTH: usize = 127 * 1024;
 
 #[derive(Args)]
 pub(super) struct LockedJob {
@@ -90,10 +92,17 @@ impl LockedJob {
             .map(String::as_str)
             .chain([&self.name, named.resource()]);
         let tokens = Value::from_iter(names.map(|name| (name, find(name).fencing_token())));
+        let mut tokens = tokens.to_string();
+        if tokens.len() > MAX_VARIABLE_LENGTH {
+            note(
+                "CLAIMLOCK_FENCING_TOKENS is empty, because the names are too long for a variable",
+            );
+            tokens.clear();
+        }
         let variables = [
             ("CLAIMLOCK_RESOURCE", named.resource().to_owned()),
             ("CLAIMLOCK_FENCING_TOKEN", named.fencing_token().to_string()),
-            ("CLAIMLOCK_FENCING_TOKENS", tokens.to_string()),
+            ("CLAIMLOCK_FENCING_TOKENS", tokens),
             ("CLAIMLOCK_TOKEN", named.token().to_owned()),
         ];
         let started = Job::start(&self.command, &variables, OutputMode::Inherit);

@@ -36,7 +36,8 @@ pub(super) async fn list(context: &Context<'_>) -> Result<Markup, Failure> {
 }
 
 pub(super) async fn one(context: &Context<'_>) -> Result<Markup, Failure> {
-    let (client, item) = (&context.console.client, Item::requested(context));
+    let (client, mut item) = (&context.console.client, Item::requested(context));
+    item.name = resource_name(&item.name);
     let (tenant, resource) = (item.tenant.clone(), item.name.clone());
     let queue = client
         .rpc()

@@ -50,5 +50,5 @@ async fn failed_command_restarts_without_its_children() {
     assert_eq!(output.stdout, "alone\n");
     assert_contains(&output.stderr, &["exit code 3"]);
     sh.fails(127, "lead job -- missing", &["missing"]).await;
-    sh.fails(2, "lead é -- true", &["resource"]).await;
+    sh.fails(2, "lead a\u{7f}b -- true", &["resource"]).await;
 }

@@ -43,7 +43,7 @@ async fn several_resources() {
     sh.fails(75, "lock b --also c -- true", &["c is held"])
         .await;
     sh.exits(0, "lock b --also b -- true").await;
-    let many = String::from_iter((1..1000).map(|n| format!(" --also {n}")));
+    let many = String::from_iter((1..1000).map(|n| format!(" --also {n:0>150}")));
     sh.fails(
         2,
         &format!("lock b --also a {many} -- true"),
@@ -51,8 +51,11 @@ async fn several_resources() {
     )
     .await;
     let (wrapper, _) = start_job(&sh, &format!("lock b {many} -- sh wait")).await;
-    f.force_release("7", 0).await;
-    assert_contains(&wrapper.exits(76).await.stderr, &["lock 7 was lost"]);
+    f.force_release(&format!("{:0>150}", 7), 0).await;
+    assert_contains(
+        &wrapper.exits(76).await.stderr,
+        &["07 was lost", "TOKENS is empty"],
+    );
 }
 
 #[tokio::test]
