@@ -56,7 +56,7 @@ def test_expiry_frees_hung_holder(load):
         control.sync_feed("news")
 
 
-def test_standby_takes_over_only_without_progress(load):
+def test_standby_takes_over_only_without_progress(load, caplog):
     active, standby, has_hung, took_over = load(), load(), Event(), Event()
     started = time.monotonic()
 
@@ -65,6 +65,7 @@ def test_standby_takes_over_only_without_progress(load):
         if time.monotonic() > started + 4:
             has_hung.set()
             assert took_over.wait(30)
+            active.tick.side_effect = StopIteration
 
     active.tick.side_effect, standby.tick.side_effect = tick, StopIteration
     with ThreadPoolExecutor() as pool:
@@ -74,7 +75,8 @@ def test_standby_takes_over_only_without_progress(load):
             standby.run_scheduler()
         assert has_hung.is_set()
         took_over.set()
-        assert isinstance(running.exception(), LeaseLost)
+        assert isinstance(running.exception(), StopIteration)
+    assert "standing by: the lock on 'scheduler' was lost" in caplog.text
 
 
 @pytest.mark.parametrize("user", ["Zoë", "https://example.com/" + "a" * 300], ids=["text", "long"])
@@ -121,9 +123,10 @@ def test_worker_failures(load, monkeypatch):
     app.request_export(2)
     [message] = app.enqueue.call_args.args
     cut_off = load(endpoint=f"http://127.0.0.1:{free_port()}")
-    with monkeypatch.context() as patch, pytest.raises(NoEffect):
+    with monkeypatch.context() as patch:
         patch.setattr(app.client, "adopt_lock", cut_off.impatient_client.adopt_lock)
-        app.run_export(message)
+        with pytest.raises(NoEffect):
+            app.run_export(message)
     app.export.side_effect = TimeoutError
     for error in (TimeoutError, Uncertain):
         with pytest.raises(error):
