@@ -233,9 +233,7 @@ def test_fork_during_send(claimlock_service: Service, name: str) -> None:
         claimlock_service,
         name,
         """
-        from claimlock._core.transport import polled_stream
         from grpc import _common
-        polled_stream.is_supported = lambda _: False  # Only the other kind of stream has this thread.
         wait_once = _common._wait_once
         def held_up(wait, timeout, then):
             wait_once(wait, timeout, None)
@@ -281,9 +279,7 @@ def test_fork_during_stream_read(claimlock_service: Service, name: str) -> None:
         claimlock_service,
         name,
         """
-        from claimlock._core.transport import polled_stream
         from grpc import _common
-        polled_stream.is_supported = lambda _: False  # Only the other kind of stream has this thread.
         wait_once = _common._wait_once
         def held_up(wait, timeout, then):
             wait_once(wait, timeout, then)

@@ -82,7 +82,8 @@ class Connection:
         transport, is_other = self.transport, name not in RENEWALS
         transport.other_calls += is_other
         try:
-            return await call.call(transport, self.sender, name, message, timeout, wait_end, fail_on_outage)
+            with self.runtime.loop.gil:
+                return await call.call(transport, self.sender, name, message, timeout, wait_end, fail_on_outage)
         finally:
             transport.other_calls -= is_other
 

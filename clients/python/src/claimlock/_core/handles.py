@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import hashlib
 import logging
 import os
@@ -91,7 +90,11 @@ class Held:
         terms = LeaseTerms(self._lease_duration, until, self._on_expiry, first)
         self._lease = Lease(self._lease_ref(), message.lease if message.HasField("lease") else None, delay)
         stream = StreamRenewal(self._connection.keep_alive, self._lease, self._connection.timeout)
-        renew = functools.partial(stream.renew, by_call=self._renew_by_call)
+
+        async def renew(deadline: float) -> Renewal:
+            with self._connection.runtime.loop.gil:
+                return await stream.renew(deadline, self._renew_by_call)
+
         self._renewer = asyncio.create_task(Renewer(terms, self.loss, self._lease.events, renew).run())
 
     def _lease_ref(self) -> pb.LeaseRef:

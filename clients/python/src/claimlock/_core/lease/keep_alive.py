@@ -14,7 +14,6 @@ import enum
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any
 
 from google.protobuf import duration_pb2
 
@@ -23,8 +22,8 @@ from ...v1 import coordination_pb2 as pb
 from ..transport import failure
 from ..transport.call import ATTEMPT_TIMEOUT, MAX_BACKOFF, Backoff
 from ..transport.channel import Channel
-from ..transport.stream import QueuedMessage
-from ..transport.transport import KeepAliveStream, Transport
+from ..transport.stream import Stream
+from ..transport.transport import Transport
 from ..transport.wire import FOREVER, from_wire, loss
 from .lease import LeaseEvents, Renewal, Renewed
 
@@ -45,8 +44,6 @@ _IDLE_TIMEOUT = 30.0
 _REOPEN_DELAY = 60.0
 # A half-closed stream is cancelled if the server has not ended it within this time.
 _CLOSE_TIMEOUT = 10.0
-# The number and length of the sleeps in ``_catch_up``.
-_TURNS, _TURN = 20, 0.005
 
 
 class Lease:
@@ -169,14 +166,14 @@ class KeepAlive:
         self._transport = transport
         self._leases = _Leases()
         self._task: asyncio.Task[None] | None = None
-        self._stream: KeepAliveStream | None = None
+        self._stream: Stream[pb.KeepAliveRequest, pb.KeepAliveResponse] | None = None
         self._state = _State.OPENING
         self._ended: asyncio.Future[tuple[_EndReason, Exception | None]] | None = None
         self._channel: Channel | None = None
         self._opened_at = 0.0
         self._last_message_at = 0.0
         # Pending requests with their send times, oldest first.
-        self._waiting: dict[int, tuple[float, Lease, _ResponseFuture, bool, QueuedMessage[Any]]] = {}
+        self._waiting: dict[int, tuple[float, Lease, _ResponseFuture, bool]] = {}
         self._last_request_id = 0
         # Streams opened in total and since the last response, and the reconnect backoff.
         self._number = 0
@@ -214,10 +211,6 @@ class KeepAlive:
             response.set_result(None)
         return response
 
-    def is_drained(self) -> bool:
-        """Whether the server has drained the stream, and the next one is about to open."""
-        return self._ended is not None and self._ended.done() and self._ended.result()[0] is _EndReason.DRAINING
-
     def on_timeout(self, sent: float) -> None:
         """Replaces the stream if it has been silent since a renewal was sent."""
         if self._stream is not None and self._last_message_at < sent:
@@ -243,7 +236,8 @@ class KeepAlive:
         assert self._stream is not None, "no open stream"
         self._last_request_id += 1
         message.request_id = self._last_request_id
-        self._waiting[message.request_id] = (self._now(), lease, future, detaches, self._stream.send(message))
+        self._waiting[message.request_id] = (self._now(), lease, future, detaches)
+        self._stream.send(message)
 
     async def _run(self) -> None:
         try:
@@ -285,11 +279,11 @@ class KeepAlive:
 
         def on_message(message: pb.KeepAliveResponse) -> None:
             if message.HasField("renewed") and (request := waiting.get(message.request_id)):
-                sent, lease, future, detaches, queued = request
+                sent, lease, future, detaches = request
                 # A busy server responds to a renewal that has timed out sooner than to its fallback. A replaced
                 # stream proves nothing about an end_on_close lease.
                 if future.done() and not detaches and lease.end_on_close is None:
-                    lease.events.renewed_late = (sent, Renewed(from_wire(message.renewed.lease_left), queued.taken_at))
+                    lease.events.renewed_late = (sent, from_wire(message.renewed.lease_left))
                     lease.events.wake()
             if is_current():
                 self._on_message(message)
@@ -337,7 +331,7 @@ class KeepAlive:
             stream.close()
         self._stream = None
         waiting, self._waiting = self._waiting, {}
-        for _, _, future, *_ in waiting.values():
+        for _, _, future, _ in waiting.values():
             if not future.done():
                 future.set_result(None)
 
@@ -350,9 +344,6 @@ class KeepAlive:
                 empty_since = now
             waits_since = self._waits_since()
             if waits_since is not None and now >= waits_since + _RESPONSE_TIMEOUT:
-                await _catch_up(self._ended, FOREVER)
-                if self._waits_since() != waits_since:
-                    continue
                 self._replace()
             if not self._leases and now >= empty_since + _IDLE_TIMEOUT:
                 return _EndReason.IDLE, None
@@ -382,18 +373,17 @@ class KeepAlive:
             if outcome == "lost":
                 self._leases.lost(key_of(message.lease_ref), loss(message.lost))
             return
-        _, lease, future, detaches, queued = waiting
-        response = None if detaches else self._response(lease, message, queued.taken_at)
+        _, lease, future, detaches = waiting
+        response = None if detaches else self._response(lease, message, outcome)
         # The renewal may have fallen back to a unary RPC.
         if not future.done():
             future.set_result(response)
 
-    def _response(self, lease: Lease, message: pb.KeepAliveResponse, sent: float) -> Renewal | CallFailed:
-        outcome = message.WhichOneof("outcome")
+    def _response(self, lease: Lease, message: pb.KeepAliveResponse, outcome: str | None) -> Renewal | CallFailed:
         if outcome == "renewed":
             lease.is_disconnected = False
             lease.bound_to &= {self._number}
-            return Renewed(from_wire(message.renewed.lease_left), sent)
+            return Renewed(from_wire(message.renewed.lease_left))
         if outcome == "lost":
             lost = loss(message.lost)
             self._leases.lost(lease.key, lost)
@@ -435,19 +425,6 @@ class KeepAlive:
         return asyncio.get_running_loop().time()
 
 
-async def _catch_up(future: asyncio.Future[Any], timeout: float) -> None:
-    """Gives grpc's thread time to read what has arrived, unless ``future`` is done or ``timeout`` has passed.
-
-    Among computing threads, a healthy stream looks silent, and replacing it would only add work. Each sleep here ends
-    with a wait for the GIL, so the time grows with the delay of that thread.
-    """
-    clock = asyncio.get_running_loop().time
-    until = clock() + timeout
-    for _ in range(_TURNS):
-        if not future.done() and clock() < until:
-            await asyncio.wait([future], timeout=_TURN)
-
-
 def _is_credential_error(error: Exception | None) -> bool:
     return isinstance(error, CallFailed) and error.reason == failure.CREDENTIAL_INVALID
 
@@ -461,14 +438,13 @@ class StreamRenewal:
         self._timeout = timeout
 
     async def renew(self, deadline: float, by_call: Callable[[float], Awaitable[Renewal]]) -> Renewal:
-        """Renews by ``deadline``. If the stream does not respond, about half of the time is left for ``by_call``.
+        """Renews by ``deadline``. If the stream does not respond, at least half of the time is left for ``by_call``.
 
         Raises:
             CallFailed: the renewal failed.
         """
         loop = asyncio.get_running_loop()
         backoff = Backoff()
-        reopen_by = (loop.time() + deadline) / 2
         while True:
             timeout = min((deadline - loop.time()) / 2, self._timeout)
             response = await self._response(max(timeout, 0.0))
@@ -484,9 +460,6 @@ class StreamRenewal:
             elif self.lease.is_disconnected:
                 # A unary renewal would not stop the server from ending the lease with the broken stream.
                 raise failure.stream_is_down()
-            elif self._keep_alive.is_drained() and loop.time() < reopen_by:
-                # A drain is routine, and unary calls wait for the GIL more often than the next stream will.
-                await asyncio.sleep(_TURN)
             else:
                 return await by_call(deadline)
 
@@ -495,7 +468,6 @@ class StreamRenewal:
         future = self._keep_alive.renew(self.lease)
         if not future.done():
             await asyncio.wait([future], timeout=timeout)
-            await _catch_up(future, timeout / 2)
         if future.done():
             return future.result()
         future.cancel()

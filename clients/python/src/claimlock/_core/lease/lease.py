@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
-import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -25,8 +24,6 @@ _FIRST_RENEWAL = 1.0
 @dataclass(frozen=True)
 class Renewed:
     lease_left: float
-    sent: float = -math.inf
-    """When the request left the stream's queue. Its time in that queue does not count against the lease."""
 
 
 Renewal = Renewed | Loss
@@ -54,11 +51,8 @@ class LeaseTerms:
 
 
 def first_renewal(lease: float, end_on_close: bool) -> float:
-    """When to renew a new lease. ``end_on_close`` takes effect only once the lease is attached to the stream.
-
-    This renewal comes early, because it may also have to open a connection and the stream.
-    """
-    return asyncio.get_running_loop().time() + (0.0 if end_on_close else min(_interval(lease) / 2, _FIRST_RENEWAL))
+    """When to renew a new lease. ``end_on_close`` takes effect only once the lease is attached to the stream."""
+    return asyncio.get_running_loop().time() + (0.0 if end_on_close else min(_interval(lease), _FIRST_RENEWAL))
 
 
 def _interval(lease: float) -> float:
@@ -73,8 +67,8 @@ class LeaseEvents:
         """A loss reported by the server."""
         self.disconnected: tuple[float, float] | None = None
         """For ``end_on_close``: when the stream broke, and until when there can be no other holder."""
-        self.renewed_late: tuple[float, Renewed] | None = None
-        """For a renewal that succeeded after its timeout: when it was requested, and its result."""
+        self.renewed_late: tuple[float, float] | None = None
+        """For a renewal that succeeded after its timeout: when it was sent, and the lease that it returned."""
         self.renew = False
         """Requests an immediate renewal."""
         self._is_new = False
@@ -162,14 +156,14 @@ class Renewer:
         if isinstance(response, Loss):
             self._loss.notify(response)
             return False
-        self._extend(sent, response)
+        self._extend(sent, response.lease_left)
         return True
 
-    def _extend(self, sent: float, renewed: Renewed) -> None:
+    def _extend(self, sent: float, lease_left: float) -> None:
         # A renewal sent before the disconnect does not prove that the lease survived it.
         if self._disconnected_at is None or sent > self._disconnected_at:
             self._disconnected_at = None
-            self._until = max(self._until, max(sent, renewed.sent) + renewed.lease_left)
+            self._until = max(self._until, sent + lease_left)
             self._loss.valid_until(self._until)
             now = asyncio.get_running_loop().time()
             if now < self._until and self._terms.on_expiry is OnExpiry.KEEP_RENEWING:

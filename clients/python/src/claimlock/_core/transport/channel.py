@@ -1,4 +1,4 @@
-"""A gRPC channel and its calls. Only this module and the two stream modules make grpc calls.
+"""A gRPC channel and its calls. Only this module and :mod:`.stream` make grpc calls.
 
 It uses grpc's synchronous API, with futures that wake the core's loop. Unlike grpc.aio, that API supports forking, and
 it does not conflict with an application that uses grpc.aio on its own loops.
@@ -7,7 +7,6 @@ it does not conflict with an application that uses grpc.aio on its own loops.
 from __future__ import annotations
 
 import asyncio
-import functools
 import operator
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,10 +18,9 @@ from ...errors import CallFailed, DeadlineExceeded, Unavailable
 from ...v1 import coordination_pb2 as pb
 from ..util import clock
 from ..util.forks import grpc
-from . import failure, polled_stream, stream
+from . import failure, stream
 from .endpoints import Endpoint
 from .limiter import Limiter
-from .polled_stream import PolledStream
 from .poller import Poller
 from .stream import Stream, post, wake
 
@@ -193,8 +191,8 @@ class Channel:
         on_message: Callable[[Any], None],
         on_end: Callable[[Exception | None], None],
         is_needed: Callable[[], bool] = lambda: True,
-    ) -> Any:
-        """Returns a :class:`.Stream`, or for KeepAlive, a :class:`.PolledStream` if possible."""
+    ) -> Stream[Any, Any]:
+        """The callbacks are those of :class:`.Stream`."""
         start = self._channel.stream_stream(f"/{_SERVICE}/{name}", _serialized, _STREAM_RESPONSE_TYPES[name].FromString)
 
         def opened() -> None:
@@ -207,12 +205,9 @@ class Channel:
             on_end(error)
 
         self._users += 1
-        opening: Stream[Any, Any] | PolledStream[Any, Any]
-        if name == "KeepAlive" and polled_stream.is_supported(start):
-            opening = PolledStream(self._loop, start, metadata, self._status_failure, opened, on_message, ended)
-        else:
-            call = functools.partial(start, metadata=metadata)
-            opening = Stream(self._loop, call, self._failure, opened, on_message, ended, is_needed)
+        opening = Stream[Any, Any](
+            self._loop, lambda sent: start(sent, metadata=metadata), self._failure, opened, on_message, ended, is_needed
+        )
         self._poller.acquire()
         return opening
 
@@ -234,13 +229,10 @@ class Channel:
         return self.record(failure.deadline_exceeded(self.route.endpoint.url))
 
     def _failure(self, rpc: Any) -> CallFailed:
-        return self._status_failure(rpc.code().name, rpc.details(), rpc.trailing_metadata())
-
-    def _status_failure(self, code: str, text: str | None, trailers: Any) -> CallFailed:
         if self._is_closed:
             return failure.was_closed()
-        details = failure.details_of(trailers or ())
-        return self.record(failure.failure(code, text or "", details, self.route.endpoint.url))
+        details = failure.details_of(rpc.trailing_metadata() or ())
+        return self.record(failure.failure(rpc.code().name, rpc.details() or "", details, self.route.endpoint.url))
 
     def retire(self) -> None:
         """Closes the channel once its calls and streams have ended. It must not be given new ones."""

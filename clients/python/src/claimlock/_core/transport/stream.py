@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 import queue
 import threading
@@ -113,19 +112,15 @@ def reset_after_fork() -> None:
 class QueuedMessage(Generic[Sent]):
     """A message that can be taken once, either to send it or to cancel it."""
 
-    __slots__ = ("_message", "taken_at")
+    __slots__ = ("_message",)
 
     def __init__(self, message: Sent) -> None:
         self._message = [message]
-        self.taken_at = -math.inf
-        """When it left the queue. The server cannot have received it earlier."""
 
     def take(self) -> Sent | None:
         # list.pop is atomic, so only one thread gets the message.
         with contextlib.suppress(IndexError):
-            message = self._message.pop()
-            self.taken_at = clock.monotonic()
-            return message
+            return self._message.pop()
         return None
 
 

@@ -19,7 +19,6 @@ from . import endpoints, failure, trace
 from .channel import Channel, Metadata, Route
 from .credential import Credential, check_header
 from .limiter import Limiter
-from .polled_stream import PolledStream
 from .stream import Stream, post
 from .tls import TlsFiles
 from .wire import wait_of
@@ -38,10 +37,6 @@ RENEWALS = ("RenewClaim", "RenewLock")
 _SHARE_FOR = 10.0
 # Lets the server end long requests with DRAINING before a proxy times them out.
 _RESUMABLE = (("claimlock-resumable", "true"),)
-
-KeepAliveStream = (
-    PolledStream[pb.KeepAliveRequest, pb.KeepAliveResponse] | Stream[pb.KeepAliveRequest, pb.KeepAliveResponse]
-)
 
 
 class ChannelConfig:
@@ -211,10 +206,9 @@ class Transport:
         on_open: Callable[[], None],
         on_message: Callable[[pb.KeepAliveResponse], None],
         ended: Callable[[Exception | None], None],
-    ) -> KeepAliveStream:
+    ) -> Stream[pb.KeepAliveRequest, pb.KeepAliveResponse]:
         """Opens a KeepAlive stream. The callbacks run on the loop."""
-        opened: KeepAliveStream = channel.open_stream("KeepAlive", self._metadata(), on_open, on_message, ended)
-        return opened
+        return channel.open_stream("KeepAlive", self._metadata(), on_open, on_message, ended)
 
     def open_pipeline(
         self,
@@ -226,8 +220,7 @@ class Transport:
         """Opens a Pipeline stream on the primary channel. It serves many spans, so it ignores the current one."""
         traceparent = self.config.traceparent
         metadata = self._metadata() + ((("traceparent", traceparent),) if traceparent else ())
-        opened: Stream[Any, Any] = self.primary.open_stream("Pipeline", metadata, on_open, on_message, ended, is_needed)
-        return opened
+        return self.primary.open_stream("Pipeline", metadata, on_open, on_message, ended, is_needed)
 
     def close(self) -> None:
         """Closes all channels and cancels their calls."""

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from .clock import monotonic
+from .gil import GilMonitor
 
 STARTS_PER_ITERATION = 4
 """A renewal takes several iterations, so each must stay short even if every new call has to wait for the GIL."""
@@ -30,6 +31,7 @@ class EventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._posted: deque[tuple[contextvars.Context, Callable[..., object], tuple[object, ...]]] = deque()
         self._paced: deque[asyncio.Future[None]] = deque()
+        self.gil = GilMonitor()
         self._starts_left = 0
         self._is_asleep = False
         self._wakeups, self._waker = socket.socketpair()
@@ -45,6 +47,7 @@ class EventLoop(asyncio.SelectorEventLoop):
         """Runs a callback on the loop, in the caller's context. Safe to call from any thread and from finalizers."""
         self._posted.append((contextvars.copy_context(), work, args))
         if self._is_asleep:
+            self.gil.on_wake()
             try:  # noqa: SIM105 (contextlib.suppress is slower)
                 self._waker.send(b"\0")
             except OSError:
@@ -63,8 +66,8 @@ class EventLoop(asyncio.SelectorEventLoop):
         self._is_asleep = True
         if self._paced and timeout != 0:
             timeout = _PAUSE
-        # Polling gives up the GIL, which is slow to regain from computing threads. The loop has no I/O to poll for.
-        ready = [] if self._posted or timeout == 0 else self._poll(timeout)
+        ready = self._poll(self.gil.before_poll(0 if self._posted else timeout))
+        self.gil.after_poll()
         self._is_asleep = False
         others = []
         for event in ready:
