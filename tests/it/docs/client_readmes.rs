@@ -7,6 +7,7 @@ const OUTLINE: &[&str] = &[
     "Install",
     "A first claim",
     "A first lock",
+    "Fixed leases",
     "Elections and lock groups",
     "Idempotent functions",
     "Effects that happen once",
