@@ -125,7 +125,7 @@ impl Client {
         if lock.message.mode() == LockMode::Shared {
             return Err(Status::invalid_argument("an election needs an exclusive lock").into());
         }
-        if lock.is_fixed {
+        if lock.hold.is_fixed {
             return Err(Status::invalid_argument("an election cannot have a fixed lease").into());
         }
         let mut lock = lock.clone().wait(Duration::MAX);

@@ -67,7 +67,7 @@ impl Client {
             tenant: Some(message.tenant.clone()).filter(|tenant| !tenant.is_empty()),
             ..Default::default()
         };
-        let held = HeldLock::new(self, message, &lock, granted, sent);
+        let held = HeldLock::new(self, message, lock.hold, granted, sent);
         Ok(held.loss().map_or(Ok(held), Err))
     }
 }

@@ -6,12 +6,20 @@ use crate::internal::proto::lease_ref::Kind;
 use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
-use crate::lock::Lock;
 use crate::pending_grant::DEFAULT_LEASE;
 use crate::{Client, time};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+/// The options that apply once a lock has been acquired.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HoldOptions {
+    pub(crate) end_on_close: bool,
+    pub(crate) is_fixed: bool,
+    #[cfg(feature = "effects")]
+    pub(crate) fence_idle_timeout: Option<Duration>,
+}
 
 pub(crate) async fn release(client: Client, message: proto::ReleaseLockRequest) {
     if let Err(failure) = client.rpc().release_lock(message).await {
@@ -54,7 +62,7 @@ impl HeldLock {
     pub(crate) fn new(
         client: &Client,
         message: proto::AcquireLockRequest,
-        lock: &Lock,
+        options: HoldOptions,
         granted: proto::LockAcquired,
         sent: Instant,
     ) -> Self {
@@ -69,11 +77,11 @@ impl HeldLock {
             granted,
             renewer: None,
             #[cfg(feature = "effects")]
-            fence_idle_timeout: lock.fence_idle_timeout,
+            fence_idle_timeout: options.fence_idle_timeout,
         };
-        held.renewer = Some(match lock.is_fixed {
+        held.renewer = Some(match options.is_fixed {
             true => RenewalHandle::fixed(until),
-            false => held.start_renewing(until, lock.end_on_close),
+            false => held.start_renewing(until, options.end_on_close),
         });
         held
     }

@@ -1,7 +1,7 @@
 //! Acquiring a lock.
 
 use crate::failure::Failure;
-use crate::held_lock::{HeldLock, release, release_request};
+use crate::held_lock::{HeldLock, HoldOptions, release, release_request};
 use crate::internal::proto::acquire_lock_response::Outcome;
 use crate::internal::proto::{self, LockMode};
 use crate::internal::{resource_name, transcode};
@@ -30,10 +30,7 @@ pub struct Lock {
     /// The name as the caller gave it.
     pub(crate) name: String,
     wait: Duration,
-    pub(crate) end_on_close: bool,
-    pub(crate) is_fixed: bool,
-    #[cfg(feature = "effects")]
-    pub(crate) fence_idle_timeout: Option<Duration>,
+    pub(crate) hold: HoldOptions,
 }
 
 impl Lock {
@@ -75,7 +72,7 @@ impl Lock {
     /// Dropping the guard still releases the lock; [`HeldLock::leave`] lets it expire instead.
     /// Cannot be combined with [`Lock::end_on_close`].
     pub fn fixed_lease(mut self, lease: Duration) -> Self {
-        self.is_fixed = true;
+        self.hold.is_fixed = true;
         self.lease(lease)
     }
 
@@ -123,27 +120,23 @@ impl Lock {
     /// server did. Set `lock_delay` to 5 s plus the time needed to stop the work. Below 5 s the
     /// loss is reported sooner, and at 3 s or less immediately.
     pub fn end_on_close(mut self, end_on_close: bool) -> Self {
-        self.end_on_close = end_on_close;
+        self.hold.end_on_close = end_on_close;
         self
     }
 
     /// Like [`Step::idle_timeout`](crate::effects::Step::idle_timeout), for fenced transactions.
     #[cfg(feature = "effects")]
     pub fn fence_idle_timeout(mut self, timeout: Duration) -> Self {
-        self.fence_idle_timeout = Some(timeout);
+        self.hold.fence_idle_timeout = Some(timeout);
         self
     }
 
     /// Whether both would acquire the same lock in the same way.
     pub(crate) fn is_repeat_of(&self, other: &Self) -> bool {
-        #[cfg(feature = "effects")]
-        if self.fence_idle_timeout != other.fence_idle_timeout {
-            return false;
-        }
         let options = |lock: &Self| {
             let mut message = lock.message.clone();
             message.set_mode(message.mode().max(LockMode::Exclusive));
-            (message, lock.end_on_close, lock.is_fixed)
+            (message, lock.hold)
         };
         options(self) == options(other)
     }
@@ -273,7 +266,7 @@ impl Client {
         lock: &Lock,
         mut on_wait: impl FnMut(&crate::proto::LockHeld) + Send,
     ) -> Result<Acquisition, Failure> {
-        if lock.is_fixed && lock.end_on_close {
+        if lock.hold.is_fixed && lock.hold.end_on_close {
             let message = "a fixed lease cannot be combined with end_on_close";
             return Err(tonic::Status::invalid_argument(message).into());
         }
@@ -324,7 +317,7 @@ impl Client {
                             ..first
                         };
                     }
-                    let held = HeldLock::new(self, message, lock, acquired, sent);
+                    let held = HeldLock::new(self, message, lock.hold, acquired, sent);
                     return Ok(Acquisition::Acquired(held));
                 }
                 Some(Outcome::Held(held)) if !wait.is_exhausted() => {
