@@ -122,7 +122,8 @@ def test_each_charge_has_one_order_or_one_refund(storm, books):
 @pytest.mark.parametrize("storm", ["without_resumer"], indirect=True)
 def test_control_without_the_resumer_loses_orders(storm, books):
     # By this age, its webhooks have come. A short run continues until a kill has left such a payment.
-    stuck = "payments WHERE state = 'paid' AND created_at < now() - interval '10 s'"
+    stuck = """payments WHERE state = 'paid' AND created_at < now() - interval '10 s'
+        AND id NOT IN (SELECT payment FROM orders)"""
     with storm.raging():
         while storm.counts["kills"] < KILLS / 5 or not books.count(stuck):
             assert storm.counts["kills"] < KILLS + 200, "no kill interrupted an order"
