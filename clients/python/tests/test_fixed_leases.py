@@ -66,7 +66,7 @@ def test_throttle(claimlock_service, name, across, attempt, renew, runs):
     """
     loop = {
         "calls": "for _ in range(5): attempt_and_flush()",
-        "forks": "attempt_and_flush(); [forked(attempt_and_flush) for _ in range(4)]",
+        "forks": "client.leader(name); [forked(attempt_and_flush) for _ in range(5)]",
         "exits": "attempt()",
     }[across]
     outputs = [run(claimlock_service, name, f"{program}    {loop}") for _ in range(5 if across == "exits" else 1)]
