@@ -17,14 +17,16 @@ layers: ## Check the dependencies between modules.
 	@scripts/check-layers.sh
 	@$(call with,python,$(needs) python && scripts/check_cycles.py src clients/rust/src)
 
-rules: target/checked/rules ## Check and test the alert rules.
+rules: target/checked/rules ## Check and test the alert rules and the dashboard's overview.
 
 # A file in target/checked records that a slow check has passed, so that it runs again only after a change.
-target/checked/rules: Makefile mk/lint.mk $(wildcard deploy/observability/alerts*.yaml)
-	@$(needs) promtool
+target/checked/rules: Makefile mk/lint.mk $(wildcard deploy/observability/*)
+	@$(needs) promtool jq
 	promtool check rules deploy/observability/alerts.yaml
-	promtool test rules deploy/observability/alerts_test.yaml
-	@mkdir -p $(@D) && touch $@
+	@mkdir -p $(@D)
+	jq --from-file deploy/observability/dashboard_test.jq deploy/observability/dashboard.json > $(@D)/overview.json
+	promtool test rules deploy/observability/alerts_test.yaml deploy/observability/dashboard_test.yaml
+	@touch $@
 
 proto-lint: typescript-client ## Lint the wire contract and compare it with the released ones.
 	$(buf) lint proto
