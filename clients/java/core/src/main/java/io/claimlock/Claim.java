@@ -102,7 +102,12 @@ public final class Claim extends Lease implements ClaimResult, Steps {
         () -> {
           // A caller's token may belong to work that is still running.
           if (isOwnToken) {
-            abandon(session, request, Effect.NONE_SINCE_CHECKPOINT, "grant was not delivered");
+            abandon(
+                session,
+                request,
+                Effect.NONE_SINCE_CHECKPOINT,
+                "grant was not delivered",
+                new LossSpan());
           }
         };
     var grant = session.request(call, request.getWait(), Claim::leaseLeft, rollback);
@@ -179,7 +184,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
     }
     if (!response.hasRenewed()) {
       throw response.hasLost()
-          ? lose(LeaseLostException.from(response.getLost()))
+          ? lose(response.getLost())
           : CallException.unknownOutcome("RenewClaim");
     }
   }
@@ -278,7 +283,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
             .setOnLeaseOver(LeaseOverPolicy.LEASE_OVER_POLICY_MARK_UNCERTAIN);
     var response = session.rpc.call(CoordinationServiceGrpc.getClaimMethod(), stricter.build());
     if (leaseLeft(response) == null) {
-      throw lose(LeaseLostException.from(response.getLost()));
+      throw lose(response.getLost());
     }
   }
 
@@ -348,7 +353,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
           lose(
               new LeaseLostException(
                   LeaseLostException.Reason.RELEASED, "the claim was abandoned"));
-          abandon(session, request, actual, reason);
+          abandon(session, request, actual, reason, renewer.clock.span);
           return null;
         });
   }
@@ -407,9 +412,10 @@ public final class Claim extends Lease implements ClaimResult, Steps {
     boolean isCompletedInSql = response.getLost().getCompletedByHolder() && sent.size() == 1;
     if (!response.hasCompleted() && !isCompletedInSql) {
       throw response.hasLost()
-          ? lose(LeaseLostException.from(response.getLost()))
+          ? lose(response.getLost())
           : CallException.unknownOutcome("Complete");
     }
+    renewer.clock.span.dismiss();
     finish();
   }
 
@@ -435,7 +441,8 @@ public final class Claim extends Lease implements ClaimResult, Steps {
     }
   }
 
-  private static void abandon(Session session, ClaimRequest claim, Effect effect, String reason) {
+  private static void abandon(
+      Session session, ClaimRequest claim, Effect effect, String reason, LossSpan span) {
     var request =
         AbandonRequest.newBuilder()
             .setTenant(claim.getTenant())
@@ -449,6 +456,10 @@ public final class Claim extends Lease implements ClaimResult, Steps {
             .setKeepCheckpoint(effect == Effect.NONE_SINCE_CHECKPOINT)
             .setReason(reason);
     var response = session.rpc.call(CoordinationServiceGrpc.getAbandonMethod(), request.build());
+    if (response.hasLost()) {
+      span.record(response.getLost());
+    }
+    span.dismiss();
     if (!response.hasAbandoned()) {
       throw response.hasLost()
           ? LeaseLostException.from(response.getLost())

@@ -65,7 +65,7 @@ public final class DistributedLock extends Lease implements Fenceable {
         () -> {
           // A caller's token may belong to work that is still running.
           if (isOwnToken) {
-            release(session, request);
+            release(session, request, new LossSpan());
           }
         };
     var grant =
@@ -140,7 +140,7 @@ public final class DistributedLock extends Lease implements Fenceable {
       throw e;
     }
     if (response.hasLost()) {
-      lose(LeaseLostException.from(response.getLost()));
+      lose(response.getLost());
       checkOwned();
     }
     var left = renewed(response).getLeaseLeft();
@@ -244,7 +244,7 @@ public final class DistributedLock extends Lease implements Fenceable {
     return session.end(
         () -> {
           finish();
-          return release(session, request);
+          return release(session, request, renewer.clock.span);
         });
   }
 
@@ -259,7 +259,7 @@ public final class DistributedLock extends Lease implements Fenceable {
       try {
         releaseIfValid();
       } catch (CallException e) {
-        session.inBackground(() -> release(session, request));
+        session.inBackground(() -> release(session, request, renewer.clock.span));
       }
     }
     if (!isHandedOver) {
@@ -285,6 +285,7 @@ public final class DistributedLock extends Lease implements Fenceable {
    */
   void deliver() {
     outlivesClient = true;
+    renewer.clock.isExpiryPlanned = () -> !isRunning;
     whenLost()
         .thenRun(
             () -> {
@@ -329,7 +330,7 @@ public final class DistributedLock extends Lease implements Fenceable {
     }
   }
 
-  private static Duration release(Session session, AcquireLockRequest lock) {
+  private static Duration release(Session session, AcquireLockRequest lock, LossSpan span) {
     var request =
         ReleaseLockRequest.newBuilder()
             .setTenant(lock.getTenant())
@@ -337,6 +338,10 @@ public final class DistributedLock extends Lease implements Fenceable {
             .setLockToken(lock.getLockToken());
     var response =
         session.rpc.call(CoordinationServiceGrpc.getReleaseLockMethod(), request.build());
+    if (response.hasLost()) {
+      span.record(response.getLost());
+    }
+    span.dismiss();
     if (!response.hasReleased()) {
       throw response.hasLost()
           ? LeaseLostException.from(response.getLost())

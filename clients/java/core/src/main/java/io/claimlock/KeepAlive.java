@@ -35,11 +35,11 @@ final class KeepAlive implements Executor {
 
   @Override
   public void execute(Runnable task) {
-    thread.execute(task);
+    thread.execute(Background.detach(task));
   }
 
   Future<?> schedule(Runnable task, long delay) {
-    return thread.schedule(task, delay, NANOSECONDS);
+    return thread.schedule(Background.detach(task), delay, NANOSECONDS);
   }
 
   /** The shared stream, opened if necessary. Null while backing off after failures. */
@@ -69,7 +69,7 @@ final class KeepAlive implements Executor {
     ManagedChannel channel = source.get();
     Consumer<CallException> report = failure -> Rpc.report(source, channel, failure);
     var stub =
-        CoordinationServiceGrpc.newStub(rpc.withMetadata(channel))
+        CoordinationServiceGrpc.newStub(rpc.withMetadata(channel, false))
             .withDeadlineAfter(Rpc.ATTEMPT_TIMEOUT, NANOSECONDS)
             .withExecutor(this);
     LeaseRef ref = request.getLeaseRef();

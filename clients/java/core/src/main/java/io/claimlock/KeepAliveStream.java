@@ -45,7 +45,7 @@ final class KeepAliveStream extends ClientCall.Listener<KeepAliveResponse> {
     call =
         owner
             .rpc
-            .withMetadata(channel)
+            .withMetadata(channel, true)
             .newCall(CoordinationServiceGrpc.getKeepAliveMethod(), options);
     timer = owner.schedule(this::onTimeout, Rpc.ATTEMPT_TIMEOUT);
     call.start(this, new Metadata());
@@ -104,6 +104,8 @@ final class KeepAliveStream extends ClientCall.Listener<KeepAliveResponse> {
     }
     if (response.hasDraining()) {
       end(false);
+      // The server ends the stream next. Cancelling it would make its span an error.
+      timer = owner.schedule(this::cancel, Rpc.ATTEMPT_TIMEOUT);
     } else if (response.hasLost() && response.getRequestId() == 0) {
       renewers.stream()
           .filter(renewer -> isSame(renewer.request.getLeaseRef(), response.getLeaseRef()))
@@ -114,6 +116,7 @@ final class KeepAliveStream extends ClientCall.Listener<KeepAliveResponse> {
   @Override
   public void onClose(Status status, Metadata trailers) {
     if (hasEnded) {
+      timer.cancel(false);
       return;
     }
     CallException failure = CallException.from(status, trailers, false);
@@ -131,14 +134,20 @@ final class KeepAliveStream extends ClientCall.Listener<KeepAliveResponse> {
       owner.retire(this, hasRenewed);
       timer.cancel(false);
       // Cancelling would end the end-on-close leases, so give them time to move.
-      timer = owner.schedule(() -> end(true), Renewer.SERVER_PING_TIMEOUT);
+      timer = owner.schedule(this::cancel, Renewer.SERVER_PING_TIMEOUT);
+    }
+  }
+
+  private void cancel() {
+    call.cancel("replaced by another stream", null);
+    if (!hasEnded) {
+      end(true);
     }
   }
 
   private void end(boolean mayHaveEndedLeases) {
     hasEnded = true;
     timer.cancel(false);
-    call.cancel("replaced by another stream", null);
     owner.retire(this, hasRenewed);
     pending.values().forEach(request -> request.timeout.cancel(false));
     renewers.forEach(renewer -> renewer.onStreamEnd(this, mayHaveEndedLeases));

@@ -68,7 +68,8 @@ final class LateWrites {
     timer.setRemoveOnCancelPolicy(true);
     timer.setKeepAliveTime(Durations.SECOND, NANOSECONDS);
     timer.allowCoreThreadTimeOut(true);
-    return new LateWrites(timer, Executors.newCachedThreadPool(threads), () -> false);
+    Executor pool = Executors.newCachedThreadPool(threads);
+    return new LateWrites(timer, task -> pool.execute(Background.detach(task)), () -> false);
   }
 
   /** Takes over a write that has failed, or could not be tried. */

@@ -1,5 +1,6 @@
 package io.claimlock;
 
+import io.claimlock.v1.Lost;
 import java.util.concurrent.CompletionStage;
 
 /**
@@ -18,6 +19,7 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
     this.renewer = renewer;
     this.token = token;
     this.fencingToken = fencingToken;
+    renewer.clock.span.begin(fencingToken);
   }
 
   /** The token that identifies this grant to the server. */
@@ -82,6 +84,11 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
     renewer.clock.lose(loss);
     finish();
     return loss;
+  }
+
+  final LeaseLostException lose(Lost lost) {
+    renewer.clock.lose(lost);
+    return lose(LeaseLostException.from(lost));
   }
 
   final void finish() {

@@ -3,15 +3,23 @@ package io.claimlock;
 import static io.claimlock.Durations.now;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import io.claimlock.v1.Lost;
 import io.grpc.Context;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
+import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 
 /** Tracks how long a lease is certain to be valid, and reports its loss. A loss is permanent. */
 final class LeaseClock {
   static final long NEVER = Long.MAX_VALUE;
+
+  final LossSpan span = new LossSpan();
+  volatile BooleanSupplier isExpiryPlanned = () -> false;
+
+  /** With the OpenTelemetry agent, this keeps listeners in the holder's trace. */
+  private final Context holder = Context.current().fork();
 
   private final Session session;
   private long expiresAt;
@@ -40,6 +48,9 @@ final class LeaseClock {
     if (now() >= validUntil() && loss == null && !isStopped) {
       var reason = LeaseLostException.Reason.NOT_RENEWED;
       lose(new LeaseLostException(reason, "no renewal succeeded in time"));
+      if (!isExpiryPlanned.getAsBoolean()) {
+        span.record("unconfirmed");
+      }
     }
     return loss;
   }
@@ -67,6 +78,14 @@ final class LeaseClock {
     if (loss == null && !isStopped) {
       loss = cause;
       watch();
+    }
+  }
+
+  /** Handles a loss that the server reports, unless the holder has finished. */
+  synchronized void lose(Lost lost) {
+    if (loss == null && !isStopped) {
+      span.record(lost);
+      lose(LeaseLostException.from(lost));
     }
   }
 
@@ -119,7 +138,7 @@ final class LeaseClock {
     LeaseLostException cause = loss();
     if (cause != null) {
       var listeners = whenLost;
-      session.listeners.execute(() -> listeners.complete(cause));
+      session.listeners.execute(() -> holder.run(() -> listeners.complete(cause)));
     } else if (!isStopped) {
       timer = session.expiryTimer.schedule(this::watch, validUntil() - now(), NANOSECONDS);
     }

@@ -185,7 +185,8 @@ public final class LockGroup implements AutoCloseable, Fenceable {
     var calls = new ArrayList<CompletableFuture<Void>>();
     for (DistributedLock lock : members) {
       var unused = tryAcquireUninterruptibly(slots, limitedUntil - Durations.now(), NANOSECONDS);
-      var started = runAsync(() -> call.accept(lock), lock.session.listeners);
+      Runnable task = StepSpan.inCurrentTrace.apply(() -> call.accept(lock));
+      var started = runAsync(task, lock.session.listeners);
       calls.add(started.whenComplete((result, error) -> slots.release()));
     }
     return CompletableFuture.allOf(calls.toArray(CompletableFuture<?>[]::new));

@@ -96,7 +96,7 @@ final class Renewer {
 
   private void renew() {
     // An expired claim can still be renewed, which keeps others from repeating the running work.
-    if (isStopped || (request.getLeaseRef().hasLock() && clock.loss() != null)) {
+    if (isStopped || (clock.loss() != null && request.getLeaseRef().hasLock())) {
       return;
     }
     long sentAt = now();
@@ -171,7 +171,7 @@ final class Renewer {
 
   void onLost(KeepAliveResponse response) {
     if (!response.getLost().getCompletedByHolder()) {
-      clock.lose(LeaseLostException.from(response.getLost()));
+      clock.lose(response.getLost());
     }
     stop();
   }

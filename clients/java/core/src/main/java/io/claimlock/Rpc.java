@@ -5,10 +5,17 @@ import static io.claimlock.Durations.SECOND;
 import static io.claimlock.Durations.now;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import com.google.protobuf.Any;
 import com.google.protobuf.Message;
+import com.google.rpc.Code;
+import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
+import com.google.rpc.Status;
 import io.claimlock.CallException.Kind;
 import io.claimlock.v1.AcquireLockRequest;
+import io.claimlock.v1.AcquireLockResponse;
 import io.claimlock.v1.ClaimRequest;
+import io.claimlock.v1.ClaimResponse;
 import io.claimlock.v1.CoordinationServiceGrpc;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
@@ -19,6 +26,7 @@ import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.StatusRuntimeException;
+import io.grpc.protobuf.StatusProto;
 import io.grpc.stub.ClientCalls;
 import io.grpc.stub.MetadataUtils;
 import java.time.Duration;
@@ -43,6 +51,8 @@ final class Rpc {
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
   private static final Metadata.Key<String> RESUMABLE =
       Metadata.Key.of("claimlock-resumable", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> DRAIN_OK =
+      Metadata.Key.of("claimlock-drain-ok", Metadata.ASCII_STRING_MARSHALLER);
 
   final Channels channels;
   final long callTimeout;
@@ -76,10 +86,14 @@ final class Rpc {
   }
 
   /** Adds the metadata of every call and stream. */
-  Channel withMetadata(ManagedChannel channel) {
+  Channel withMetadata(ManagedChannel channel, boolean isStreamOrWait) {
     var metadata = new Metadata();
     // Lets the server end long requests with DRAINING before a proxy times them out.
     metadata.put(RESUMABLE, "true");
+    if (isStreamOrWait) {
+      // Lets it end them with OK instead, which instrumentation does not report as an error.
+      metadata.put(DRAIN_OK, "true");
+    }
     String bearer = token.get();
     if (bearer != null) {
       metadata.put(AUTHORIZATION, "Bearer " + bearer);
@@ -119,6 +133,18 @@ final class Rpc {
 
   static CallException interrupted() {
     return new CallException(Kind.CANCELLED, "the calling thread was interrupted");
+  }
+
+  /** The error that an empty response to a waiting Claim or AcquireLock stands for. */
+  private static StatusRuntimeException draining() {
+    var delay = Durations.toProto(Duration.ofMillis(100));
+    return StatusProto.toStatusRuntimeException(
+        Status.newBuilder()
+            .setCode(Code.UNAVAILABLE_VALUE)
+            .setMessage("connection is draining; reconnect and retry")
+            .addDetails(Any.pack(ErrorInfo.newBuilder().setReason("DRAINING").build()))
+            .addDetails(Any.pack(RetryInfo.newBuilder().setRetryDelay(delay).build()))
+            .build());
   }
 
   /** Whether a server or proxy sent this failure. A local one has no metadata. */
@@ -198,7 +224,7 @@ final class Rpc {
         try {
           channel = source.get();
           bearer = token.get();
-          response = attempt(channel, request, deadline);
+          response = attempt(channel, request, deadline, waitLeft > 0);
           return response;
         } catch (StatusRuntimeException e) {
           if (isCancelled()) {
@@ -308,7 +334,7 @@ final class Rpc {
       }
     }
 
-    private R attempt(ManagedChannel channel, Q request, long deadline) {
+    private R attempt(ManagedChannel channel, Q request, long deadline, boolean waits) {
       checkActive();
       wasSent = false;
       var options =
@@ -321,7 +347,13 @@ final class Rpc {
       var timed = detached.withDeadline(options.getDeadline(), timer);
       Context previous = timed.attach();
       try {
-        R response = ClientCalls.blockingUnaryCall(withMetadata(channel), method, options, request);
+        R response =
+            ClientCalls.blockingUnaryCall(withMetadata(channel, waits), method, options, request);
+        if (waits
+            && (response.equals(ClaimResponse.getDefaultInstance())
+                || response.equals(AcquireLockResponse.getDefaultInstance()))) {
+          throw draining();
+        }
         mayHaveEffect = true;
         return response;
       } finally {

@@ -140,7 +140,7 @@ final class Session {
   /** Runs a task that {@link #close} waits for. */
   void inBackground(Runnable task) {
     try {
-      background.execute(() -> quietly(task));
+      background.execute(Background.detach(() -> quietly(task)));
     } catch (RejectedExecutionException e) {
       // The client is closing. The lease will expire.
     }
@@ -197,8 +197,9 @@ final class Session {
     leases.forEach(Lease::stopRenewing);
     lateWrites.close();
     background.shutdownNow();
-    rpc.close();
+    // In this order, instrumentation does not see the stream's cancellation as an error.
     keepAlive.close();
+    rpc.close();
   }
 
   static ScheduledExecutorService timer(String name) {

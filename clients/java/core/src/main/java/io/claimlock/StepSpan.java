@@ -1,6 +1,7 @@
 package io.claimlock;
 
 import java.sql.SQLException;
+import java.util.function.UnaryOperator;
 
 /** The span of one step or run. It does nothing, until {@link StepTracing} supplies a subclass. */
 class StepSpan {
@@ -13,6 +14,9 @@ class StepSpan {
   }
 
   static volatile Tracer tracer = (operation, name, link) -> new StepSpan();
+
+  /** Lets a task on another thread continue the caller's trace, which the agent does by itself. */
+  static volatile UnaryOperator<Runnable> inCurrentTrace = task -> task;
 
   /** What is reported unless there is an {@link #error}. */
   String outcome = "replayed";

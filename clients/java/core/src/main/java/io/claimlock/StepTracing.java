@@ -1,5 +1,6 @@
 package io.claimlock;
 
+import io.opentelemetry.api.GlobalOpenTelemetry;
 import io.opentelemetry.api.OpenTelemetry;
 import io.opentelemetry.api.trace.Span;
 import io.opentelemetry.api.trace.SpanBuilder;
@@ -7,18 +8,27 @@ import io.opentelemetry.api.trace.SpanContext;
 import io.opentelemetry.api.trace.StatusCode;
 import io.opentelemetry.api.trace.TraceFlags;
 import io.opentelemetry.api.trace.TraceState;
+import io.opentelemetry.api.trace.Tracer;
+import io.opentelemetry.context.Context;
 import io.opentelemetry.context.Scope;
+import java.time.Instant;
+import java.util.function.Consumer;
 
-/** Spans for steps and resumable functions. Only this class needs {@code opentelemetry-api}. */
+/**
+ * Spans for steps, resumable functions and lost leases. Only this class needs {@code
+ * opentelemetry-api}.
+ */
 public final class StepTracing {
   private StepTracing() {}
 
   /**
-   * Creates a span for each step and each run in this JVM, including those of resumers, which have
-   * no client.
+   * Creates a span for each step, run and lost lease in this JVM, including those of resumers,
+   * which have no client.
    */
   public static void enable(OpenTelemetry openTelemetry) {
     var tracer = openTelemetry.getTracer("claimlock");
+    LossSpan.tracer = fencingToken -> lossRecorder(tracer, fencingToken);
+    StepSpan.inCurrentTrace = task -> Context.current().wrap(task);
     StepSpan.tracer =
         (operation, name, link) -> {
           SpanBuilder builder = tracer.spanBuilder(operation + " " + name);
@@ -28,6 +38,33 @@ public final class StepTracing {
           }
           return new Exported(builder.startSpan(), isResumed);
         };
+  }
+
+  static Consumer<String> globalLossRecorder(long fencingToken) {
+    return GlobalOpenTelemetry.isSet()
+        ? lossRecorder(GlobalOpenTelemetry.getTracer("claimlock"), fencingToken)
+        : null;
+  }
+
+  private static Consumer<String> lossRecorder(Tracer tracer, long fencingToken) {
+    SpanContext holder = Span.current().getSpanContext();
+    if (!holder.isValid() || !holder.isSampled()) {
+      return null;
+    }
+    return reason -> {
+      var now = Instant.now();
+      tracer
+          .spanBuilder("lease lost")
+          .setParent(Context.root().with(Span.wrap(holder)))
+          .setStartTimestamp(now)
+          .setAttribute("error.type", "lease_lost")
+          .setAttribute("claimlock.outcome", "lost")
+          .setAttribute("claimlock.fencing_token", fencingToken)
+          .setAttribute("claimlock.loss_reason", reason)
+          .startSpan()
+          .setStatus(StatusCode.ERROR)
+          .end(now);
+    };
   }
 
   /** A link to an invalid context is ignored. */

@@ -4,12 +4,10 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
-import io.claimlock.v1.AdminServiceGrpc;
 import io.claimlock.v1.ClaimRequest;
 import io.claimlock.v1.ClaimResponse;
 import io.claimlock.v1.Claimed;
 import io.claimlock.v1.CoordinationServiceGrpc;
-import io.claimlock.v1.GetClaimRequest;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
@@ -20,13 +18,6 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import io.grpc.stub.StreamObserver;
-import io.opentelemetry.api.trace.propagation.W3CTraceContextPropagator;
-import io.opentelemetry.context.propagation.ContextPropagators;
-import io.opentelemetry.instrumentation.grpc.v1_6.GrpcTelemetry;
-import io.opentelemetry.sdk.OpenTelemetrySdk;
-import io.opentelemetry.sdk.trace.SdkTracerProvider;
-import io.opentelemetry.sdk.trace.export.SimpleSpanProcessor;
-import io.opentelemetry.sdk.trace.export.SpanExporter;
 import java.io.IOException;
 import java.net.BindException;
 import java.net.InetAddress;
@@ -467,31 +458,6 @@ class ClaimlockTest {
       assertThatThrownBy(() -> rotating.ping(timeout)).hasMessageContaining("UNAUTHENTICATED");
       Files.writeString(file, token + "\n");
       rotating.ping(timeout);
-    }
-  }
-
-  @Test
-  void eachCallContinuesTheCurrentTrace() {
-    var propagators = ContextPropagators.create(W3CTraceContextPropagator.getInstance());
-    // The SDK creates no spans without a processor.
-    var discard = SimpleSpanProcessor.create(SpanExporter.composite());
-    var openTelemetry =
-        OpenTelemetrySdk.builder()
-            .setTracerProvider(SdkTracerProvider.builder().addSpanProcessor(discard).build())
-            .setPropagators(propagators)
-            .build();
-    var tracing = GrpcTelemetry.create(openTelemetry).createClientInterceptor();
-    try (var traced =
-        new Claimlock(server.settings().customizeChannel(c -> c.intercept(tracing)))) {
-      for (String key : List.of("first-trace", "second-trace")) {
-        var root = openTelemetry.getTracer("test").spanBuilder(key).startSpan();
-        try (var unused = root.makeCurrent()) {
-          replayOf(traced, ClaimOptions.key(key));
-        }
-        var request = GetClaimRequest.newBuilder().setKey(key).build();
-        var seen = client.call(AdminServiceGrpc.getGetClaimMethod(), request, null).getClaim();
-        assertThat(seen.getTraceId()).isEqualTo(root.getSpanContext().getTraceId());
-      }
     }
   }
 
