@@ -34,9 +34,15 @@ const (
 // Invoke sends a unary CoordinationService RPC, such as [pb.CoordinationService_Claim_FullMethodName], with the
 // client's credentials, timeout and retries. It does not fill in the tenant or a token, and renews nothing.
 func (c *Client) Invoke(ctx context.Context, method string, request, response proto.Message) error {
+	if method == watchLockMethod {
+		ctx = context.WithValue(ctx, fullWaitKey{}, true)
+	}
 	_, err := c.call(ctx, method, proto.Clone(request), response)
 	return err
 }
+
+// fullWaitKey marks a WatchLock that must not return early, as it does if the server may end it with OK.
+type fullWaitKey struct{}
 
 type waitEndKey struct{}
 
@@ -177,12 +183,16 @@ func (c *Client) attempt(
 		return err
 	}
 	defer pool.put(ch)
-	ctx, cancel := context.WithDeadline(credentials.outgoing(ctx), deadline)
+	drainOK := (*waitField(request)).AsDuration() > 0 && ctx.Value(fullWaitKey{}) == nil
+	ctx, cancel := context.WithDeadline(credentials.outgoing(ctx, drainOK), deadline)
 	defer cancel()
 	var server peer.Peer
 	var trailer metadata.MD
 	sent := time.Now()
 	if err = ch.Invoke(ctx, method, request, response, grpc.Peer(&server), grpc.Trailer(&trailer)); err == nil {
+		if drainOK && acquires(method) && proto.Size(response) == 0 {
+			return drainedError()
+		}
 		return nil
 	}
 	failure := rpcError(err)

@@ -82,7 +82,7 @@ func (c *Client) begin(ctx, parent context.Context, request Request, runsWork bo
 	a := acquisition{
 		wait:    request.Wait,
 		maxWait: time.Minute,
-		hold:    func(g grant) bool { return claim.lease.start(parent, g) },
+		hold:    func(g grant) bool { return claim.lease.start(parent, g, lossRecorder(ctx, claim.FencingToken)) },
 		send: func(ctx context.Context, wait *durationpb.Duration) (g grant, err error) {
 			message.Wait = wait
 			if g, replay, err = claim.acquire(ctx, message); errors.Is(err, ErrInFlight) {
@@ -278,7 +278,9 @@ func (c *Claim) completion(response *Response, options CompleteOptions) *pb.Comp
 func (c *Claim) complete(ctx context.Context, request *pb.CompleteRequest) error {
 	var response pb.CompleteResponse
 	c.completions.Add(1)
+	c.lease.completing.Store(true)
 	_, err := c.lease.client.call(ctx, pb.CoordinationService_Complete_FullMethodName, request, &response)
+	c.lease.traceOutcome(err, response.GetLost())
 	byHolder := response.GetLost().GetCompletedByHolder()
 	if byHolder || isRejection(err) {
 		c.completions.Add(-1)
@@ -341,6 +343,7 @@ func (c *Claim) abandon(ctx context.Context, options AbandonOptions) error {
 	}
 	var response pb.AbandonResponse
 	_, err := client.call(ctx, pb.CoordinationService_Abandon_FullMethodName, request, &response)
+	c.lease.traceOutcome(err, response.GetLost())
 	return outcomeError("Abandon", err, response.GetAbandoned() != nil, response.GetLost())
 }
 

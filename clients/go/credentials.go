@@ -24,9 +24,13 @@ type credentials struct {
 }
 
 // outgoing replaces the metadata of ctx, which may hold the application's credentials for other services.
-func (c credentials) outgoing(ctx context.Context) context.Context {
+// outgoing adds the metadata. With drainOK, the server ends a long request with OK, so that its span is not an error.
+func (c credentials) outgoing(ctx context.Context, drainOK bool) context.Context {
 	// A resumable client lets the server end long requests with DRAINING before a proxy times them out.
 	md := metadata.MD{"claimlock-resumable": {"true"}}
+	if drainOK {
+		md["claimlock-drain-ok"] = []string{"true"}
+	}
 	if c.token != "" {
 		md["authorization"] = []string{"Bearer " + c.token}
 	}

@@ -234,6 +234,12 @@ func invalidArgument(message string) error {
 	return &RPCError{Code: codes.InvalidArgument, Message: message}
 }
 
+// drainedError is the error that the server replaces with an empty response if the call allows it.
+func drainedError() error {
+	const message = "connection is draining; reconnect and retry"
+	return &RPCError{Code: codes.Unavailable, Reason: "DRAINING", Message: message, RetryAfter: 100 * time.Millisecond, isResponse: true}
+}
+
 // unknownOutcome is the error for a response from a newer server, which must never be treated as a success.
 func unknownOutcome(method string) error {
 	message := "unknown outcome in " + method + " response; upgrade this client"

@@ -58,7 +58,7 @@ func (c *Client) AdoptLock(ctx context.Context, ticket string) (*Lock, error) {
 		fixed:    true,
 	}
 	err := c.acquire(ctx, acquisition{
-		hold: func(g grant) bool { return l.hold(context.WithoutCancel(ctx), g) },
+		hold: func(g grant) bool { return l.hold(ctx, context.WithoutCancel(ctx), g) },
 		send: func(ctx context.Context, _ *durationpb.Duration) (grant, error) {
 			sent, response, err := l.sendRenewal(ctx, 0)
 			renewed := response.GetRenewed()

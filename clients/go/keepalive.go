@@ -109,12 +109,17 @@ func (c *Client) streamLocked() *stream {
 			leases:   map[leaseName]*lease{},
 		}
 		k.current = s
-		c.loops.Go(func() { s.end(s.run(ctx)) })
+		c.loops.Go(func() {
+			defer cancel()
+			if err := s.run(ctx); err != nil {
+				s.end(err)
+			}
+		})
 	}
 	return k.current
 }
 
-// run returns nil if the server drained the stream.
+// run returns nil if the server drained the stream, and has then ended it.
 func (s *stream) run(ctx context.Context) error {
 	c := s.client
 	credentials := c.credentials.get(0)
@@ -126,7 +131,7 @@ func (s *stream) run(ctx context.Context) error {
 	c.mu.Lock()
 	s.channel = ch
 	c.mu.Unlock()
-	rpc, err := pb.NewCoordinationServiceClient(ch).KeepAlive(credentials.outgoing(ctx))
+	rpc, err := pb.NewCoordinationServiceClient(ch).KeepAlive(credentials.outgoing(ctx, true))
 	if err != nil {
 		return err
 	}
@@ -135,15 +140,22 @@ func (s *stream) run(ctx context.Context) error {
 			select {
 			case request := <-s.requests:
 				_ = rpc.Send(request) // Recv returns the error.
-			case <-ctx.Done():
+			case <-s.done:
 				return
 			}
 		}
 	})
 	for {
 		response, err := rpc.Recv()
-		if err != nil || response.GetDraining() != nil {
+		if err != nil {
 			return err
+		}
+		if response.GetDraining() != nil {
+			s.end(nil)
+			// Wait for the status that follows: cancelling the stream would make its span an error.
+			defer time.AfterFunc(streamCloseDelay, s.cancel).Stop()
+			_, _ = rpc.Recv()
+			return nil
 		}
 		s.receive(response)
 	}
@@ -212,7 +224,6 @@ func (s *stream) retireLocked() bool {
 }
 
 func (s *stream) end(err error) {
-	s.cancel()
 	// The server keeps EndOnClose leases if it drains the stream, or if the credential has become invalid.
 	graceful := err == nil
 	if !graceful {

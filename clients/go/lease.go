@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
+	"github.com/claimlock/claimlock/clients/go/internal/tracing"
 )
 
 const (
@@ -32,6 +33,7 @@ type lease struct {
 	onClose    func(context.Context) error
 	working    atomic.Bool // The client runs the work itself, and it has not returned.
 	completed  atomic.Bool // The holder has completed the claim in SQL, so its work continues without a lease.
+	completing atomic.Bool // The holder has sent a Complete, which a renewal or notification may report first.
 
 	ctx    context.Context
 	cancel context.CancelCauseFunc
@@ -51,10 +53,11 @@ type lease struct {
 	stopped     bool
 	undelivered bool // Its group is still being acquired.
 	expiryTimer *time.Timer
+	recordLoss  tracing.RecordLoss // Nil if the holder is not traced, or the lease's end is known.
 }
 
 // start returns false if the client is closing.
-func (l *lease) start(parent context.Context, g grant) bool {
+func (l *lease) start(parent context.Context, g grant, recordLoss tracing.RecordLoss) bool {
 	c := l.client
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -65,7 +68,7 @@ func (l *lease) start(parent context.Context, g grant) bool {
 	l.ctx, l.cancel = context.WithCancelCause(parent)
 	l.wake = make(chan struct{}, 1)
 	l.active, l.deactivate = context.WithCancel(context.Background())
-	l.expires = g.expiry()
+	l.expires, l.recordLoss = g.expiry(), recordLoss
 	l.expiryTimer = time.AfterFunc(time.Until(l.expires), func() { _ = l.err() })
 	if l.isManagedLocked() {
 		l.startRenewalsLocked()
@@ -184,6 +187,9 @@ func (l *lease) applyLocked(sent time.Time, response renewal) error {
 
 // endLocked applies the server's report that the lease has ended.
 func (l *lease) endLocked(lost *pb.Lost) {
+	if !l.stopped && !(l.completing.Load() && lost.Reason == pb.LossReason_LOSS_REASON_COMPLETED) {
+		l.traceEndLocked(lost)
+	}
 	if lost.GetCompletedByHolder() {
 		l.completed.Store(true)
 		l.stopLocked()
@@ -220,6 +226,9 @@ func (l *lease) checkLocked() {
 	if left := time.Until(l.deadlineLocked()); left > 0 {
 		l.expiryTimer.Reset(left)
 		return
+	}
+	if l.isManagedLocked() || l.working.Load() { // Otherwise a fixed lease has ended as planned.
+		l.traceLossLocked("unconfirmed")
 	}
 	l.loss = &LeaseLostError{Reason: LossNotRenewed, Detail: "no renewal succeeded in time"}
 	l.cancel(l.loss)

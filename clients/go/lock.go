@@ -156,7 +156,7 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 	a := acquisition{
 		wait:    cmp.Or(options.Wait, math.MaxInt64),
 		maxWait: time.Hour,
-		hold:    func(g grant) bool { return l.hold(parent, g) },
+		hold:    func(g grant) bool { return l.hold(ctx, parent, g) },
 		send: func(ctx context.Context, wait *durationpb.Duration) (grant, error) {
 			request.Wait = wait
 			return l.acquire(ctx, name, request)
@@ -171,8 +171,8 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 	return l, nil
 }
 
-func (l *Lock) hold(parent context.Context, g grant) bool {
-	if !l.lease.start(parent, g) {
+func (l *Lock) hold(ctx, parent context.Context, g grant) bool {
+	if !l.lease.start(parent, g, lossRecorder(ctx, l.FencingToken)) {
 		return false
 	}
 	l.ctx = l.lease.ctx
@@ -246,6 +246,7 @@ func (l *Lock) release(ctx context.Context) (time.Duration, error) {
 	request := &pb.ReleaseLockRequest{Tenant: l.lease.ref.Tenant, Resource: ref.Resource, LockToken: ref.LockToken}
 	var response pb.ReleaseLockResponse
 	_, err := c.call(ctx, pb.CoordinationService_ReleaseLock_FullMethodName, request, &response)
+	l.lease.traceOutcome(err, response.GetLost())
 	released := response.GetReleased()
 	return released.GetFreeIn().AsDuration(), outcomeError("ReleaseLock", err, released != nil, response.GetLost())
 }

@@ -45,7 +45,8 @@ type Resumer struct {
 // StartResumer runs the functions whenever they are due, until ctx ends or [Resumer.Stop] is called. db is a pool as in
 // [CallOnce], with version 3 of the schema. It needs no [Client]. Failures are logged with log/slog, and never end it.
 //
-// A function's context has the values of ctx. It is never cancelled, because that could leave a call pending.
+// A function's context has the values of ctx, except its span and baggage if tracing is enabled. It is never cancelled,
+// because that could leave a call pending.
 func StartResumer(ctx context.Context, db any, options ResumerOptions, functions ...AnyResumable) (*Resumer, error) {
 	handle, err := databaseOf(db)
 	if err != nil {
@@ -67,7 +68,7 @@ func StartResumer(ctx context.Context, db any, options ResumerOptions, functions
 		return nil, fmt.Errorf("%w: a resumer needs functions with distinct names, and options that are not negative; got %d functions and %+v",
 			ErrUsage, len(functions), options)
 	}
-	ctx, r.cancel = context.WithCancel(ctx)
+	ctx, r.cancel = context.WithCancel(withoutTrace(ctx))
 	go r.dispatch(ctx)
 	return r, nil
 }

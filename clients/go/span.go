@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 
+	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
 	"github.com/claimlock/claimlock/clients/go/internal/tracing"
 )
 
@@ -38,6 +39,50 @@ func traced[T any](ctx context.Context, operation string, body func(context.Cont
 		}()
 		result, err := body(ctx, s)
 		return result, err
+	}
+}
+
+// withoutTrace keeps work that belongs to no request out of the trace of the one that started it.
+func withoutTrace(ctx context.Context) context.Context {
+	if hooks := tracing.Context.Load(); hooks != nil {
+		return hooks.Detach(ctx)
+	}
+	return ctx
+}
+
+// lossRecorder returns nil unless the call that acquired a lease is traced.
+func lossRecorder(ctx context.Context, fencingToken int64) tracing.RecordLoss {
+	if hooks := tracing.Context.Load(); hooks != nil {
+		return hooks.Holder(ctx, fencingToken)
+	}
+	return nil
+}
+
+// traceLossLocked records the first loss. The tracer runs in a goroutine, where it can neither block nor fail the client.
+func (l *lease) traceLossLocked(reason string) {
+	if record := l.recordLoss; record != nil {
+		l.recordLoss = nil
+		go withoutPanic(func() error {
+			record(reason)
+			return nil
+		})
+	}
+}
+
+// traceEndLocked takes the server's report that the lease has ended. lost is nil if the holder's own call ended it.
+func (l *lease) traceEndLocked(lost *pb.Lost) {
+	if lost != nil && !lost.GetCompletedByHolder() {
+		l.traceLossLocked(strings.ToLower(string(lostError(lost).Reason)))
+	}
+	l.recordLoss = nil
+}
+
+// traceOutcome takes the result of a release, completion or abandon.
+func (l *lease) traceOutcome(err error, lost *pb.Lost) {
+	if err == nil && tracing.Context.Load() != nil {
+		l.client.mu.Lock()
+		defer l.client.mu.Unlock()
+		l.traceEndLocked(lost)
 	}
 }
 

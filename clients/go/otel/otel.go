@@ -1,10 +1,12 @@
-// Package claimlockotel gives the client's steps and resumable functions OpenTelemetry spans.
+// Package claimlockotel gives the client's steps, resumable functions and lost leases OpenTelemetry spans.
 package claimlockotel
 
 import (
 	"context"
+	"time"
 
 	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/baggage"
 	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/propagation"
 	"go.opentelemetry.io/otel/trace"
@@ -13,6 +15,7 @@ import (
 )
 
 // Enable creates a span for each step and each run in this process, including those of resumers, which have no client.
+// It also records the loss of a lease in the sampled trace that acquired it.
 func Enable(provider trace.TracerProvider) {
 	tracer := provider.Tracer("claimlock")
 	start := tracing.Start(func(ctx context.Context, operation, name, reference, link string) (context.Context, tracing.Span) {
@@ -25,6 +28,30 @@ func Enable(provider trace.TracerProvider) {
 		return ctx, span{started}
 	})
 	tracing.Tracer.Store(&start)
+	tracing.Context.Store(&tracing.Hooks{
+		Holder: func(ctx context.Context, fencingToken int64) tracing.RecordLoss {
+			holder := trace.SpanContextFromContext(ctx)
+			if !holder.IsValid() || !holder.IsSampled() {
+				return nil
+			}
+			return func(reason string) { recordLoss(tracer, holder, fencingToken, reason) }
+		},
+		Detach: func(ctx context.Context) context.Context {
+			return baggage.ContextWithoutBaggage(trace.ContextWithSpanContext(ctx, trace.SpanContext{}))
+		},
+	})
+}
+
+func recordLoss(tracer trace.Tracer, holder trace.SpanContext, fencingToken int64, reason string) {
+	now := trace.WithTimestamp(time.Now())
+	_, lost := tracer.Start(trace.ContextWithSpanContext(context.Background(), holder), "lease lost", now, trace.WithAttributes(
+		attribute.String("error.type", "lease_lost"),
+		attribute.String("claimlock.outcome", "lost"),
+		attribute.Int64("claimlock.fencing_token", fencingToken),
+		attribute.String("claimlock.loss_reason", reason),
+	))
+	lost.SetStatus(codes.Error, "")
+	lost.End(now)
 }
 
 type span struct{ otel trace.Span }

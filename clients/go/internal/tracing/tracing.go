@@ -1,4 +1,6 @@
 // Package tracing connects the client to the module otel, so that the client does not depend on OpenTelemetry.
+//
+// The two modules are versioned separately, so what a released otel module uses or implements must not change.
 package tracing
 
 import (
@@ -22,3 +24,17 @@ type Start func(ctx context.Context, operation, name, reference, link string) (c
 
 // Tracer is nil until the application enables tracing.
 var Tracer atomic.Pointer[Start]
+
+// RecordLoss adds the span of a lost lease to its holder's trace.
+type RecordLoss func(reason string)
+
+// Hooks work with the trace context of the application's calls.
+type Hooks struct {
+	// Holder returns nil unless ctx has a sampled span.
+	Holder func(ctx context.Context, fencingToken int64) RecordLoss
+	// Detach removes the span and the baggage from ctx.
+	Detach func(ctx context.Context) context.Context
+}
+
+// Context is nil until the application enables tracing, and with an otel module older than 0.7.0.
+var Context atomic.Pointer[Hooks]
