@@ -118,6 +118,8 @@ final class Channels {
       replace();
     }
     if (firstUsedAt < 0) {
+      // Connect now. If a slow first call left it idle, the next call would shut it down.
+      current.getState(true);
       firstUsedAt = now();
       limitConnectTime(current);
     }
