@@ -9,10 +9,17 @@ from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as otlp
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import add_TraceServiceServicer_to_server
 
 
+def attribute(owner, name):
+    """The value of a span's or resource's attribute, or None."""
+    values = (each.value for each in owner.attributes if each.key == name)
+    return next((getattr(value, value.WhichOneof("value")) for value in values), None)
+
+
 class Collector(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
         self.spans = []
+        self.service_of = {}  # by span ID
         self._grpc = grpc.server(ThreadPoolExecutor(2))
         add_TraceServiceServicer_to_server(self, self._grpc)
         self.grpc_url = f"http://127.0.0.1:{self._grpc.add_insecure_port('127.0.0.1:0')}"
@@ -27,7 +34,9 @@ class Collector(ThreadingHTTPServer):
 
     def Export(self, request, _context=None):
         for resource in request.resource_spans:
-            self.spans += [span for scope in resource.scope_spans for span in scope.spans]
+            spans = [span for scope in resource.scope_spans for span in scope.spans]
+            self.service_of |= {span.span_id: attribute(resource.resource, "service.name") for span in spans}
+            self.spans += spans
         return otlp.ExportTraceServiceResponse()
 
 
