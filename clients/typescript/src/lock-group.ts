@@ -5,6 +5,7 @@ import { LeaseLost, LockHeld } from "./errors.js";
 import { WaitBudget } from "./lease/pending-grant.js";
 import { checkOnRead } from "./lease/renewer.js";
 import { type AcquiredLock, acquire, checkFixed } from "./lock.js";
+import { detached } from "./transport/trace.js";
 import { lockName } from "./transport/wire.js";
 import type { CallOptions, FixedLockGroup, LockOptions, LockResource } from "./types.js";
 import { invalid } from "./util/invalid-argument.js";
@@ -51,7 +52,7 @@ async function acquireMembers(context: Context, members: readonly Member[], opti
       lock.signal.throwIfAborted();
       names.forEach((name) => void fencingTokens.set(name, lock.fencingToken));
       if (isFixed) {
-        renewUntil(finished, lock).catch(() => {});
+        detached(() => renewUntil(finished, lock)).catch(() => {});
       }
     }
     const group = new LockGroup(locks, fencingTokens);

@@ -158,6 +158,7 @@ export class AcquiredLock implements FixedLock {
     this.#label = label;
     const terms = {
       label,
+      fencingToken: granted.fencingToken,
       lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
       // The lease started after the time spent in the queue.
       expiresAt: sent + fromWire(granted.waited) + fromWire(granted.leaseLeft),
@@ -167,7 +168,7 @@ export class AcquiredLock implements FixedLock {
     if (renew === false) {
       const renewer = new LeaseRenewer(terms);
       if (!renewer.stopped.aborted) {
-        const unlisten = onAbort(context.closed, () => renewer.lose(lostAtClose(label)));
+        const unlisten = onAbort(context.closed, () => renewer.giveUp(lostAtClose(label)));
         onAbort(renewer.stopped, unlisten);
       }
       this.#renewer = renewer;
@@ -291,9 +292,10 @@ export class AcquiredLock implements FixedLock {
       const { outcome } = await this.#context.rpc.call(releaseLock, message, options);
       switch (outcome.case) {
         case "released":
+          this.#renewer.isAccountedFor = true;
           return { freeIn: fromWire(outcome.value.freeIn) };
         case "lost":
-          throw toLeaseLost(outcome.value, this.#label);
+          throw this.#renewer.record(toLeaseLost(outcome.value, this.#label));
         default:
           throw unknownOutcome("ReleaseLock");
       }

@@ -19,11 +19,11 @@ async function listen(context: TestContext, server: Server, host: string, port =
   return (server.address() as AddressInfo).port;
 }
 
-/** Responds with an empty message, which is valid for every unary RPC. */
+/** Responds with only an unknown field, which is valid for every unary RPC. An empty message would mean a rotation. */
 function respond(stream: http2.ServerHttp2Stream): void {
   stream.respond({ ":status": 200, "content-type": "application/grpc" }, { waitForTrailers: true });
   stream.on("wantTrailers", () => stream.sendTrailers({ "grpc-status": "0" }));
-  stream.end(Buffer.alloc(5));
+  stream.end(Buffer.of(0, 0, 0, 0, 2, 0x78, 0));
 }
 
 /** Resolves `claimlock.test` to the current contents of `addresses`, in a different order each time. */

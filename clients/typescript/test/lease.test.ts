@@ -13,6 +13,7 @@ const TICK = 10;
 function kept(renew: Renew, { goesOn = false, renewImmediately = true } = {}): LeaseRenewer {
   const terms = {
     label: "the lock",
+    fencingToken: 1n,
     lease: LEASE,
     expiresAt: now() + LEASE,
     renewableAfterExpiry: goesOn,

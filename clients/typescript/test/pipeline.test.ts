@@ -9,7 +9,7 @@ import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { Claimlock, ClaimlockError, proto, StoredResponse } from "../src/index.js";
 import { TestProxy, type TestServer } from "../src/testing.js";
-import { errorOf, service, unique, until } from "./support.js";
+import { errorOf, freePort, service, unique, until } from "./support.js";
 
 type PipelineAnswer = MessageInitShape<typeof proto.PipelineResponseSchema>;
 
@@ -64,6 +64,46 @@ describe("pipelined calls", () => {
       assert.deepEqual([outcome.value.claimToken, outcome.value.alreadyHeld], [claims[at]?.claimToken, false]);
     }
     assert.equal((await handled("Claim")) - before, 0);
+  });
+
+  it("fail like unary calls", async (t) => {
+    await using limited = await service({ args: ["--calls-per-second", "1", "--calls-burst", "1"] });
+    const stub = async (respond: (stream: http2.ServerHttp2Stream) => void) => {
+      const server = http2.createServer().listen(0, "127.0.0.1");
+      server.on("stream", (stream) => respond(stream.on("error", () => {}) as http2.ServerHttp2Stream));
+      t.after(() => void server.close());
+      await once(server, "listening");
+      return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+    };
+    const status = (code: number) => ({ ":status": 200, "content-type": "application/grpc", "grpc-status": code });
+    const responds = (headers: http2.OutgoingHttpHeaders) => () => stub((stream) => stream.respond(headers));
+    proxy.blackHole();
+    const failures: [expected: string, endpoint: () => string | Promise<string>, change?: object][] = [
+      ["INVALID INVALID_FIELD", () => running.endpoint, { key: "", claimToken: "short" }],
+      ["INVALID TOO_LARGE", () => running.endpoint, { request: { case: "body", value: new Uint8Array(40 << 20) } }],
+      ["QUOTA QUOTA_EXCEEDED", () => limited.endpoint],
+      ["UNAVAILABLE DEADLINE_EXCEEDED", () => proxy.endpoint.replace("http", "https")],
+      ["DEADLINE_EXCEEDED DEADLINE_EXCEEDED", () => proxy.endpoint],
+      ["UNAVAILABLE ", async () => `http://127.0.0.1:${await freePort()}`],
+      ["UNAVAILABLE ", () => stub((stream) => stream.close(http2.constants.NGHTTP2_INTERNAL_ERROR))],
+      ["UNAVAILABLE ", responds({ ":status": 503 })],
+      ["UNIMPLEMENTED ", responds({ ":status": 404 })],
+      ["UNAUTHENTICATED ", responds(status(Code.Unauthenticated))],
+      ["FORBIDDEN ", responds(status(Code.PermissionDenied))],
+      ["DEFECT ", responds(status(Code.Internal))],
+    ];
+    for (const [expected, endpoint, change] of failures) {
+      const callTimeout = /^(UNAVAILABLE|DEADLINE|QUOTA)/.test(expected) ? 500 : 60_000;
+      const fail = async (pipeline: boolean) => {
+        await using client = new Claimlock({ endpoint: await endpoint(), pipeline, callTimeout });
+        const claim = () => client.claim({ key: "key", claimToken: unique("token"), ...change });
+        const error = (await errorOf(claim().then(claim).then(claim))) as ClaimlockError;
+        const { kind, reason, fields, retryAfter, nothingHappened } = error;
+        return { name: `${kind} ${reason}`, fields, hasDelay: retryAfter !== undefined, nothingHappened };
+      };
+      const [unary, pipelined] = [await fail(false), await fail(true)];
+      assert.deepEqual([unary.name, pipelined], [expected, unary]);
+    }
   });
 
   it("support large messages", async () => {
@@ -259,6 +299,13 @@ describe("pipelined calls", () => {
       server.close();
     }
   };
+
+  it("treat a clean end of the stream as a drain", async () => {
+    await withService(
+      async function* () {},
+      (client) => assert.rejects(client.claim({}, { timeout: 500 }), { reason: "DRAINING", nothingHappened: false }),
+    );
+  });
 
   it("bypass a full waiter stream", async () => {
     const pipeline = async function* (requests: AsyncIterable<proto.PipelineRequest>) {

@@ -1,3 +1,4 @@
+import { prepareTraces, withoutTrace } from "../transport/trace.js";
 import { invalid } from "../util/invalid-argument.js";
 import { withTimeout } from "../util/time.js";
 import { warnOfUnknown } from "../util/warnings.js";
@@ -53,7 +54,8 @@ export class Resumer implements AsyncDisposable {
     if (this.#dispatcher !== undefined || this.#isStopping) {
       throw invalid("start", "a resumer can be started only once");
     }
-    this.#dispatcher = this.#dispatch();
+    // Not `detached`: an executor may choose its tenant by the async context.
+    this.#dispatcher = prepareTraces().then(() => withoutTrace(() => this.#dispatch()));
     return this;
   }
 

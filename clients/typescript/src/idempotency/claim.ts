@@ -202,6 +202,7 @@ export class HeldClaim implements Claim {
       },
       {
         label,
+        fencingToken: granted.fencingToken,
         lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
         expiresAt: sent + fromWire(granted.leaseLeft),
         renewableAfterExpiry: true,
@@ -382,9 +383,13 @@ export class HeldClaim implements Claim {
   }
 
   async #store(result: CompleteRequest, options: CallOptions = {}): Promise<void> {
+    const { renewer } = this.#lease;
+    renewer.isCompleting = true;
     const { outcome } = await this.#context.rpc.call(complete, result, options);
+    renewer.isCompleting = false;
     switch (outcome.case) {
       case "completed":
+        renewer.isAccountedFor = true;
         this.#settle();
         return;
       case "lost":
@@ -457,16 +462,17 @@ export class HeldClaim implements Claim {
       message.keepCheckpoint = isFreed && this.checkpoint.length > 0;
     }
     // Signal running work before the call, after which another caller may hold the claim.
-    this.#lease.renewer.lose(
+    this.#lease.renewer.giveUp(
       new LeaseLost("RELEASED", `${describeClaim(this.key)} was abandoned by this process; stop the work`),
     );
     this.#settle();
     const { outcome } = await this.#context.rpc.call(abandon, message, options);
     switch (outcome.case) {
       case "abandoned":
+        this.#lease.renewer.isAccountedFor = true;
         return;
       case "lost":
-        throw toLeaseLost(outcome.value, describeClaim(this.key));
+        throw this.#lost(toLeaseLost(outcome.value, describeClaim(this.key)));
       default:
         throw unknownOutcome("Abandon");
     }
@@ -496,7 +502,9 @@ export class HeldClaim implements Claim {
   }
 
   #lost(loss: LeaseLost): LeaseLost {
-    this.#lease.renewer.lose(loss);
+    const { renewer } = this.#lease;
+    // Recorded even if renewal has stopped.
+    renewer.giveUp(renewer.record(loss));
     this.#settle();
     return loss;
   }

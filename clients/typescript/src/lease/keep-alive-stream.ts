@@ -52,7 +52,7 @@ export class KeepAliveStream {
     this.#listener = listener;
     this.#responseTimer = new DeadlineTimer({ keepsAlive: false, graceAfterStall: true }, () => this.#checkTimeout());
     this.#checkTimeout();
-    this.#stream = new GrpcStream(rpc.connection, CoordinationService.method.keepAlive, rpc.headers(), {
+    this.#stream = new GrpcStream(rpc.connection, CoordinationService.method.keepAlive, rpc.streamHeaders(), {
       onOpen: () => this.#onOpen(),
       onMessage: (message) => this.#onMessage(fromBinary(KeepAliveResponseSchema, message)),
       onEnd: (failure) => {
@@ -95,6 +95,10 @@ export class KeepAliveStream {
     this.#responseTimer.clear();
     if (end.by === "timeout") {
       this.retireSession();
+      setTimeout(() => this.#stream.end(), CLOSE_DELAY).unref();
+    } else if (end.by === "draining") {
+      // The status follows. Cancelling now would be recorded as an error by the server or a proxy.
+      this.#stream.close();
       setTimeout(() => this.#stream.end(), CLOSE_DELAY).unref();
     } else {
       this.#stream.end();

@@ -9,6 +9,7 @@ import {
 } from "../gen/claimlock/v1/coordination_pb.js";
 import { CREDENTIAL_INVALID, fromCallError, toLeaseLost, unknownOutcome } from "../transport/failure.js";
 import { Backoff, MAX_BACKOFF, type RpcClient } from "../transport/rpc-client.js";
+import { detached } from "../transport/trace.js";
 import { DeadlineTimer, fromWire, now, withTimeout } from "../util/time.js";
 import { KeepAliveStream, type StreamEnd, type StreamState } from "./keep-alive-stream.js";
 import { LeaseRenewer, type LeaseTerms, type Renewal } from "./renewer.js";
@@ -88,7 +89,7 @@ export class KeepAlive {
     this.#reopenTimer = new DeadlineTimer({ keepsAlive: false }, () => {
       this.#isBackingOff = false;
       if (this.#leases.size > 0) {
-        this.#open();
+        detached(() => this.#open());
       }
     });
     this.#idle = new DeadlineTimer({ keepsAlive: false }, () => this.#stream?.end({ by: "idle" }));
@@ -157,7 +158,7 @@ export class KeepAlive {
     const wait = (promise: unknown) => withTimeout(timeout / 2, Promise.allSettled([promise]), { keepsAlive: true });
     const stop = async (managed: ManagedLease) => {
       this.#stopping.add(managed);
-      managed.renewer.lose(lostAtClose(managed.lease.label));
+      managed.renewer.giveUp(lostAtClose(managed.lease.label));
       if ((await wait(managed.work)) === undefined) {
         this.#stopping.delete(managed);
         await wait(this.detach(managed));
@@ -170,7 +171,7 @@ export class KeepAlive {
   close(): void {
     for (const managed of [...this.#leases]) {
       this.#remove(managed);
-      managed.renewer.lose(lostAtClose(managed.lease.label));
+      managed.renewer.giveUp(lostAtClose(managed.lease.label));
     }
     this.#stream?.end({ by: "idle" });
     this.#reopenTimer.clear();

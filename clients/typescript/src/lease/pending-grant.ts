@@ -1,6 +1,7 @@
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { ClaimlockError } from "../errors.js";
 import { copyError } from "../transport/rpc-client.js";
+import { detached } from "../transport/trace.js";
 import type { Signal } from "../util/signals.js";
 import { fromWire, now, sleep, toWire } from "../util/time.js";
 
@@ -73,7 +74,7 @@ export class BackgroundTasks {
   /** Starts a task and ignores its errors: if it fails, the lease eventually expires. */
   run(work: () => Promise<unknown>): void {
     const done = () => void this.#running.delete(running);
-    const running: Promise<void> = work().then(done, done);
+    const running: Promise<void> = detached(work).then(done, done);
     this.#running.add(running);
   }
 

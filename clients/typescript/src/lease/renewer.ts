@@ -1,5 +1,7 @@
+import { AsyncResource } from "node:async_hooks";
 import { type ClaimlockError, LeaseLost } from "../errors.js";
 import { CompletedByHolder } from "../transport/failure.js";
+import { detached, traceLoss } from "../transport/trace.js";
 import { Cancellation } from "../util/signals.js";
 import { DeadlineTimer, now, type TimerOptions } from "../util/time.js";
 
@@ -13,6 +15,7 @@ export type Renewal = { readonly leaseLeft: number } | LeaseLost;
 export interface LeaseTerms {
   /** Used in messages, such as `the lock "nightly"`. */
   readonly label: string;
+  readonly fencingToken: bigint;
   readonly lease: number;
   /** The earliest possible expiry, on the monotonic clock. */
   readonly expiresAt: number;
@@ -41,6 +44,12 @@ export class LeaseRenewer {
   #loss: LeaseLost | undefined;
   /** When the stream of an `endOnClose` lease broke. Cleared by a later renewal. */
   #disconnectedAt: number | undefined;
+  /** The async context of the call that was granted the lease. A loss is usually found outside it. */
+  readonly #holder = new AsyncResource("claimlock.lease");
+  /** Set once a loss is recorded, or the server confirms that this process has ended the lease. */
+  isAccountedFor = false;
+  /** Set while a completion may have succeeded, which a renewal can report before the completion's own response. */
+  isCompleting = false;
 
   constructor(terms: LeaseTerms, renew?: Renew) {
     this.#terms = terms;
@@ -132,10 +141,27 @@ export class LeaseRenewer {
 
   lose(loss: LeaseLost): void {
     if (!this.stopped.aborted) {
+      this.giveUp(this.record(loss));
+    }
+  }
+
+  /** Records the first loss in the holder's trace. Returns its argument. */
+  record(loss: LeaseLost): LeaseLost {
+    const isOwn = loss instanceof CompletedByHolder || (this.isCompleting && loss.reason === "COMPLETED");
+    if (!this.isAccountedFor && !isOwn) {
+      this.isAccountedFor = true;
+      this.#holder.runInAsyncScope(() => traceLoss(loss.reason, this.#terms.fencingToken));
+    }
+    return loss;
+  }
+
+  /** Like {@link lose}, but records nothing, as when this process ends the lease. */
+  giveUp(loss: LeaseLost): void {
+    if (!this.stopped.aborted) {
       this.#loss = loss;
       this.stop();
       if (!(loss instanceof CompletedByHolder)) {
-        this.#lost.abort(loss);
+        this.#holder.runInAsyncScope(() => this.#lost.abort(loss));
       }
     }
   }
@@ -164,7 +190,11 @@ export class LeaseRenewer {
     } else {
       this.stop();
     }
-    this.#lost.abort(this.#loss);
+    // A fixed lease is meant to expire, unless work is running under it.
+    if (this.#timerOptions.keepsAlive) {
+      this.record(this.#loss);
+    }
+    this.#holder.runInAsyncScope(() => this.#lost.abort(this.#loss));
   }
 
   #interval(): number {
@@ -193,7 +223,8 @@ export class LeaseRenewer {
     const limit = this.#expiresAt > sent ? this.#expiresAt : sent + this.#terms.lease;
     this.#next = sent + this.#interval();
     this.#renewing = new AbortController();
-    const result = await renew(limit, this.#renewing.signal).catch((error: ClaimlockError) => error);
+    const { signal } = this.#renewing;
+    const result = await detached(() => renew(limit, signal)).catch((error: ClaimlockError) => error);
     this.#renewing?.abort("the fallback is no longer needed");
     this.#renewing = undefined;
     if (this.stopped.aborted) {

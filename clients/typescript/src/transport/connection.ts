@@ -5,6 +5,7 @@ import type { ResolvedSettings } from "../settings.js";
 import { withTimeout } from "../util/time.js";
 import { NotConnected } from "./failure.js";
 import { CONNECT_TIMEOUT, hostOf, Session } from "./session.js";
+import { detached } from "./trace.js";
 
 /** A connection attempt that is still pending after this long races with one to the next address. */
 const HEAD_START = 250;
@@ -56,7 +57,8 @@ export class Connection {
       return session;
     }
     if (this.#current.get(lane) === current) {
-      this.#current.set(lane, this.#connect(lane));
+      const connecting = detached(() => this.#connect(lane));
+      this.#current.set(lane, connecting);
     }
     return this.session(lane);
   }

@@ -51,11 +51,13 @@ export function toClaimlockError(error: unknown, endpoint: string): ClaimlockErr
 }
 
 /** Converts a per-request error received on a stream. */
-export function fromCallError({ code, message, reason, retryAfter, notExecuted }: CallError): ClaimlockError {
+export function fromCallError(error: CallError): ClaimlockError {
+  const { code, message, reason, retryAfter, notExecuted, invalidFields } = error;
   return statusError(code, message, {
     reason,
     notExecuted: notExecuted === true,
     retryAfter: retryAfter === undefined ? undefined : fromWire(retryAfter),
+    fields: (invalidFields?.fields ?? []).map(({ field, description }) => ({ field, description })),
   });
 }
 
@@ -74,6 +76,12 @@ export const CREDENTIAL_INVALID = "CREDENTIAL_INVALID";
 
 /** The reason with which the server asks for a call or stream to be resumed: routinely, and during a shutdown. */
 export const DRAINING = "DRAINING";
+
+/** The error that the server would have sent, had it not ended the call or stream with status OK. */
+export function draining(): ClaimlockError {
+  const message = "connection is draining; reconnect and retry";
+  return statusError(Code.Unavailable, message, { reason: DRAINING, retryAfter: 100 });
+}
 
 /** The reason for a call that the server or this client has shed. */
 export const OVERLOADED = "OVERLOADED";

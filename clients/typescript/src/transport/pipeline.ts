@@ -22,12 +22,15 @@ import {
   CREDENTIAL_INVALID,
   DRAINING,
   deadlineExceeded,
+  draining,
   fromCallError,
+  neverSent,
   toClaimlockError,
   tooLarge,
   unknownOutcome,
 } from "./failure.js";
 import { GrpcStream, type GrpcStreamListener, MAX_MESSAGE, MAX_TIMEOUT } from "./grpc-stream.js";
+import { detached } from "./trace.js";
 
 /** How long to use unary RPCs after finding that the server does not implement Pipeline. */
 const UNARY_FALLBACK_PERIOD = 60_000;
@@ -63,9 +66,9 @@ export class Pipeline {
   async send<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
+    trace: Record<string, string>,
     deadline: number,
     signal: Signal | undefined,
-    isResent = false,
   ): Promise<MessageShape<O> | ClaimlockError | undefined> {
     if (now() < this.#unaryUntil) {
       return undefined;
@@ -73,11 +76,9 @@ export class Pipeline {
     this.#lastRequestId += 1n;
     const call = { case: method.localName, value: message } as unknown as PipelineRequest["call"];
     const stream = waits(message) ? this.#waiterStream() : this.#mainStream();
-    const result = await stream.send(this.#lastRequestId, call, deadline, signal);
+    const result = await stream.send(this.#lastRequestId, call, trace, deadline, signal);
     if (result === undefined || result instanceof ClaimlockError) {
-      // Streams drain routinely, which must not delay a call or use up a short deadline.
-      const isMoved = result?.reason === DRAINING && !isResent && !waits(message);
-      return isMoved ? this.send(method, message, deadline, signal, true) : result;
+      return result;
     }
     return result.case === method.localName
       ? (result.value as unknown as MessageShape<O>)
@@ -102,9 +103,10 @@ export class Pipeline {
   }
 
   #open(): CallStream {
-    return new CallStream(this.#connection, this.#headers(), () => {
+    const onUnimplemented = () => {
       this.#unaryUntil = now() + UNARY_FALLBACK_PERIOD;
-    });
+    };
+    return detached(() => new CallStream(this.#connection, this.#headers(), onUnimplemented));
   }
 }
 
@@ -147,6 +149,7 @@ class CallStream implements GrpcStreamListener {
   send(
     requestId: bigint,
     call: PipelineRequest["call"],
+    { traceparent, tracestate }: Record<string, string>,
     deadline: number,
     signal?: Signal,
   ): Promise<CallResult> | CallResult {
@@ -155,7 +158,7 @@ class CallStream implements GrpcStreamListener {
       return new Cancelled(signal.reason);
     }
     if (left <= 0) {
-      return deadlineExceeded(this.#connection.label);
+      return neverSent(this.#connection.label);
     }
     const timeout = toWire(Math.min(Math.max(1, left), MAX_TIMEOUT), "timeout");
     let message: Uint8Array;
@@ -165,6 +168,8 @@ class CallStream implements GrpcStreamListener {
         requestId,
         timeout,
         call,
+        traceparent,
+        tracestate,
       });
     } catch (error) {
       return toClaimlockError(error, this.#connection.label);
@@ -227,7 +232,7 @@ class CallStream implements GrpcStreamListener {
   /** The result for calls still pending when the stream ends. */
   #resultAfterEnd(failure: ClaimlockError | undefined): CallResult {
     if (failure === undefined) {
-      return this.#broken("closed by the server");
+      return draining();
     }
     if (failure.kind === "UNIMPLEMENTED") {
       this.#onUnimplemented();
@@ -279,12 +284,14 @@ class CallStream implements GrpcStreamListener {
   }
 
   #expireCalls(): void {
+    const { label } = this.#connection;
+    const { session } = this.#stream;
     const time = now();
     let next = Number.POSITIVE_INFINITY;
     for (const [requestId, { deadline }] of this.#pending) {
       if (deadline <= time) {
-        this.#connection.reportTimeout(this.#stream.session);
-        this.#cancel(requestId, deadlineExceeded(this.#connection.label));
+        this.#connection.reportTimeout(session);
+        this.#cancel(requestId, session === undefined ? neverSent(label) : deadlineExceeded(label));
       } else {
         next = Math.min(next, deadline);
       }

@@ -10,7 +10,7 @@ import { MAX_MESSAGE } from "./grpc-stream.js";
 import { Limiter } from "./limiter.js";
 import { Pipeline } from "./pipeline.js";
 import { injectContext, prepareTraces } from "./trace.js";
-import { sendUnary } from "./unary.js";
+import { DRAIN_OK, sendUnary } from "./unary.js";
 
 /** The backoff ceiling starts here and doubles with each retry. */
 const INITIAL_BACKOFF = 50;
@@ -54,7 +54,7 @@ export class RpcClient {
   constructor(settings: ResolvedSettings) {
     this.settings = settings;
     this.connection = new Connection(settings, () => this.#limiter.isActive(now()));
-    this.#pipeline = settings.pipeline ? new Pipeline(this.connection, () => this.headers()) : undefined;
+    this.#pipeline = settings.pipeline ? new Pipeline(this.connection, () => this.streamHeaders()) : undefined;
     void prepareTraces();
   }
 
@@ -63,19 +63,27 @@ export class RpcClient {
     this.connection.close();
   }
 
-  /** The metadata of every call and stream. */
-  headers(): Record<string, string> {
+  /** The metadata of a shared stream, which has no trace context but the `traceparent` setting. */
+  streamHeaders(): Record<string, string> {
+    return this.#headers(this.#traceSetting(), true);
+  }
+
+  #headers(trace: Record<string, string>, mayRotate: boolean): Record<string, string> {
     // A resumable client lets the server end its long requests with DRAINING, before a proxy times them out.
     const headers: Record<string, string> = { "user-agent": "claimlock-typescript", "claimlock-resumable": "true" };
     const credential = this.settings.credential.value;
     if (credential !== undefined) {
       headers.authorization = `Bearer ${credential}`;
     }
-    const traceparent = this.settings.traceparent();
-    if (traceparent !== undefined) {
-      headers.traceparent = traceparent;
+    if (mayRotate) {
+      headers[DRAIN_OK] = "true";
     }
-    return headers;
+    return Object.assign(headers, trace);
+  }
+
+  #traceSetting(): Record<string, string> {
+    const traceparent = this.settings.traceparent();
+    return traceparent === undefined ? {} : { traceparent };
   }
 
   /**
@@ -124,17 +132,18 @@ export class RpcClient {
       const deadline = waits > 0 ? limit : attemptDeadline(started, tried, limit, bytes);
       let result: MessageShape<O> | ClaimlockError | undefined;
       try {
-        result = pipeline && (await pipeline.send(method, message, deadline, signal));
+        const trace = this.#traceSetting();
+        const injecting = "traceparent" in trace ? undefined : injectContext(trace);
+        if (injecting !== undefined) {
+          await injecting;
+        }
+        result = pipeline && (await pipeline.send(method, message, trace, deadline, signal));
         if (result === undefined) {
           if (pipeline !== undefined) {
             // Part of the wait may have been spent on the stream.
             updateWait();
           }
-          const headers = this.headers();
-          const injecting = "traceparent" in headers ? undefined : injectContext(headers);
-          if (injecting !== undefined) {
-            await injecting;
-          }
+          const headers = this.#headers(trace, fromWire((message as typeof waiting).wait) > 0);
           result = await sendUnary(this.connection, method, message, headers, deadline, signal, keepsAlive);
         }
       } finally {
@@ -156,6 +165,11 @@ export class RpcClient {
         result = copyError(result, { nothingHappened: false });
       }
       const failure = mergeFailures(result, earlier);
+      if (pipeline !== undefined && result.reason === DRAINING && waits === 0 && earlier?.reason !== DRAINING) {
+        // Streams drain routinely, which must not delay a call or use up a short deadline.
+        earlier = failure;
+        continue;
+      }
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
       // During an upgrade, another replica may already implement WatchLock.
       const isUnavailable = result.kind === "UNAVAILABLE" || (isWatch && result.kind === "UNIMPLEMENTED");

@@ -3,8 +3,11 @@ import { Cancelled, type ClaimlockError } from "../errors.js";
 import { onAbort, type Signal } from "../util/signals.js";
 import { DeadlineTimer, now } from "../util/time.js";
 import type { Connection } from "./connection.js";
-import { deadlineExceeded, neverSent, toClaimlockError } from "./failure.js";
+import { deadlineExceeded, draining, neverSent, toClaimlockError } from "./failure.js";
 import { GrpcStream, MAX_TIMEOUT } from "./grpc-stream.js";
+
+/** The metadata that asks the server to end a rotated wait or stream with status OK, which traces do not show as an error. */
+export const DRAIN_OK = "claimlock-drain-ok";
 
 /** Sends one attempt of a call as a unary RPC. */
 export function sendUnary<I extends DescMessage, O extends DescMessage>(
@@ -31,7 +34,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
     return toClaimlockError(error, label);
   }
   return new Promise((resolve) => {
-    let response: MessageShape<O> | undefined;
+    let response: MessageShape<O> | ClaimlockError | undefined;
     const metadata = { "grpc-timeout": `${Math.min(left, MAX_TIMEOUT)}m`, ...headers };
     const stream = new GrpcStream(connection, method, metadata, {
       onOpen: () => {},
@@ -39,8 +42,10 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
         if (response !== undefined) {
           throw new Error("more than one response message");
         }
+        // An empty WatchLock response means that the lock is free.
+        const isRotated = bytes.length === 0 && DRAIN_OK in headers && method.name !== "WatchLock";
         // Copied, because the buffer may also hold the responses of other calls.
-        response = fromBinary(method.output, new Uint8Array(bytes));
+        response = isRotated ? draining() : fromBinary(method.output, new Uint8Array(bytes));
       },
       onEnd: (failure) => {
         timer.clear();
