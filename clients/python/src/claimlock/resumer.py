@@ -17,7 +17,7 @@ from ._core.effects import drivers
 from ._core.effects.coroutines import block, spawn
 from ._core.effects.database import Database
 from ._core.effects.resumable import resume_taken
-from ._core.transport import wire
+from ._core.transport import trace, wire
 from ._core.util.clock import monotonic
 from .errors import UsageError
 from .request import Duration
@@ -182,7 +182,7 @@ class AsyncResumer(_BaseResumer):
     def start(self) -> AsyncResumer:
         """Returns at once. It needs a running event loop, and :meth:`stop` before that loop ends."""
         self._require_unused()
-        self._dispatcher = spawn(self._dispatch())
+        self._dispatcher = trace.detached(spawn, self._dispatch())
         return self
 
     async def stop(self) -> bool:

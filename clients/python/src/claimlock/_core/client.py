@@ -22,9 +22,8 @@ from .lease import acquisition
 from .lease.acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
 from .lease.loss import lease_lost
 from .transport import failure, wire
-from .transport.call import ACQUISITIONS
 from .transport.limiter import CancelledUnsent
-from .transport.transport import ChannelConfig
+from .transport.transport import ACQUISITIONS, ChannelConfig
 
 T = TypeVar("T")
 A = TypeVar("A", bound=Message)

@@ -12,7 +12,7 @@ from . import runtime
 from .effects import late_writes
 from .lease.keep_alive import KeepAlive
 from .lease.loss import CLOSED
-from .transport import call
+from .transport import call, trace
 from .transport.pipeline import Pipeline
 from .transport.transport import RENEWALS, ChannelConfig, Transport
 
@@ -89,7 +89,7 @@ class Connection:
 
     def call_in_background(self, name: str, message: Any) -> None:
         """Sends a best-effort release or abandon call."""
-        self.in_background(self._call_best_effort(name, message))
+        trace.detached(self.in_background, self._call_best_effort(name, message))
 
     async def _call_best_effort(self, name: str, message: Any) -> None:
         try:
@@ -107,7 +107,7 @@ class Connection:
 
     def complete_on_close(self, work: Coroutine[Any, Any, Any]) -> None:
         """Starts a completion that ``close`` waits longer for, because losing it could make the work run twice."""
-        self._final_completions.append(self.in_background(work))
+        self._final_completions.append(trace.detached(self.in_background, work))
 
     async def close(self, timeout: float | None = None) -> None:
         """Releases grants without running work, waits up to ``timeout`` seconds, then cancels the remaining tasks."""

@@ -7,7 +7,7 @@ import contextlib
 import math
 import re
 
-from ..errors import CallFailed, LeaseLost
+from ..errors import CallFailed, LeaseLost, Loss
 from ..request import LockRequest
 from ..v1 import coordination_pb2 as pb
 from .connection import Connection
@@ -42,6 +42,11 @@ class FixedLockCore(LockCore):
         self._detach()
         if not self.is_settled:
             self.loss.notify(NOT_RENEWED)
+
+    def _record_loss(self, loss: Loss | None) -> None:
+        # Expiry is the planned end of a fixed lease, unless its work is still running.
+        if loss is not NOT_RENEWED or self.is_running:
+            super()._record_loss(loss)
 
     def _extend(self, until: float) -> None:
         if until > self._until:
@@ -84,7 +89,9 @@ class FixedLockCore(LockCore):
         # Releasing a lost lock would skip its lock delay. An undelivered one has no work for the delay to protect.
         if self._is_delivered and not self._is_released:
             if self.loss.loss is not CLOSED:
-                self.raise_if_lost()
+                if lost := self.loss.error(self.what):
+                    super()._record_loss(lost.loss)
+                    raise lost
             elif clock.monotonic() >= self._until:
                 raise lease_lost(self.what, NOT_RENEWED)
         return await super().release()

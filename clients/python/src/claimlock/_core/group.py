@@ -14,7 +14,7 @@ from .client import Core, CoroutineFactory
 from .handles import HandleRef, LockCore
 from .lease.cancel_on_loss import CancelOnLoss
 from .lease.loss import CLOSED, LossState
-from .transport import wire
+from .transport import trace, wire
 from .util import clock
 
 Resources = Iterable[str | LockRequest]
@@ -70,7 +70,7 @@ async def acquire(core: Core, locks: list[list[LockRequest]], wait: Duration | N
                 held.append(ref.held)
                 ref.held.loss.on_loss(any_lost.notify)
                 if isinstance(ref.held, fixed_lock.FixedLockCore):
-                    renewers.append(asyncio.create_task(ref.held.keep_renewed()))
+                    renewers.append(trace.detached(asyncio.create_task, ref.held.keep_renewed()))
             await _for_all(lock.renew(None) for lock in held if lock.is_fixed)
         finally:
             for renewer in renewers:

@@ -17,13 +17,16 @@ from ..v1 import coordination_pb2 as pb
 from .effect import Work
 from .effects.step_log import StepLog, Use
 from .idempotency import completion_retry
+from .lease import loss_span
 from .lease.keep_alive import Lease, StreamRenewal
 from .lease.lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
 from .lease.loss import CLOSED, LossState, lease_lost
-from .transport import failure, wire
+from .transport import failure, trace, wire
 from .util import clock
 
 if TYPE_CHECKING:
+    from opentelemetry.trace import SpanContext
+
     from .connection import Connection
 
 H = TypeVar("H", bound="Held")
@@ -57,6 +60,7 @@ class Held:
 
     what: str
     """Identifies the claim or lock in messages."""
+    fencing_token: int
     _on_expiry: OnExpiry
 
     def __init__(self, connection: Connection, message: Any, until: float, delay: float | None) -> None:
@@ -72,6 +76,9 @@ class Held:
         self._lease_duration = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
         self._renewer: asyncio.TimerHandle | asyncio.Task[None] = self._schedule(message, until, delay)
         connection.held.add(self)
+        self._span = trace.sampled_span()
+        if self._span is not None:
+            self.loss.on_loss(self._record_loss)
 
     @property
     def connection(self) -> Connection:
@@ -95,7 +102,7 @@ class Held:
             with self._connection.runtime.loop.gil:
                 return await stream.renew(deadline, self._renew_by_call)
 
-        self._renewer = asyncio.create_task(Renewer(terms, self.loss, self._lease.events, renew).run())
+        self._renewer = trace.detached(asyncio.create_task, Renewer(terms, self.loss, self._lease.events, renew).run())
 
     def _lease_ref(self) -> pb.LeaseRef:
         raise NotImplementedError
@@ -103,9 +110,24 @@ class Held:
     async def _renew_by_call(self, deadline: float) -> Renewal:
         raise NotImplementedError
 
+    def _take_span(self) -> SpanContext | None:
+        """Returns the parent for the span of a loss, at most once.
+
+        A release or abandon takes it first, because a renewal could report that call's own effect as a loss.
+        """
+        span, self._span = self._span, None
+        if span is not None:
+            self.loss.remove_callback(self._record_loss)
+        return span
+
+    def _record_loss(self, loss: Loss | None) -> None:
+        loss_span.record(self._take_span(), loss, self.fencing_token)
+
     def _stop_renewing(self) -> None:
         self.is_settled = True
         self._detach()
+        # After a pause of the process, the holder can see the expiry before the renewer does.
+        self._record_loss(self.loss.loss)
 
     def _detach(self) -> None:
         if self in self._connection.held:
@@ -160,8 +182,10 @@ class Held:
         """The error to raise if the lease may have expired, or the grant is lost or settled. Thread-safe."""
         return lease_lost(self.what, self.loss.loss or _SETTLED) if self.is_settled else self.loss.error(self.what)
 
-    def _lost(self, lost: pb.Lost) -> LeaseLost:
-        return lease_lost(self.what, wire.loss(lost))
+    def _lost(self, lost: pb.Lost, span: SpanContext | None) -> LeaseLost:
+        loss = wire.loss(lost)
+        loss_span.record(span, loss, self.fencing_token)
+        return lease_lost(self.what, loss)
 
 
 class ClaimCore(Held):
@@ -216,6 +240,11 @@ class ClaimCore(Held):
         claim = pb.ClaimRef(scope=self._message.scope, key=self.key, claim_token=self.token)
         return pb.LeaseRef(tenant=self._message.tenant, claim=claim)
 
+    def _record_loss(self, loss: Loss | None) -> None:
+        # A renewal can see the holder's own completion. The response to Complete tells the two apart.
+        if self._first_sent is None or loss is None or loss.reason is not LossReason.COMPLETED:
+            super()._record_loss(loss)
+
     def _renewal(self) -> pb.RenewClaimRequest:
         message = pb.RenewClaimRequest(**self._names)
         if self._message.HasField("lease"):
@@ -243,6 +272,7 @@ class ClaimCore(Held):
         message.checkpoint_sequence = self._checkpoints
         renewal = await self._renewed(message, None)
         if isinstance(renewal, Loss):
+            self._record_loss(renewal)
             raise lease_lost(self.what, renewal)
 
     def mark_done(self) -> None:
@@ -304,10 +334,11 @@ class ClaimCore(Held):
         outcome = response.WhichOneof("outcome")
         if outcome is None:
             raise failure.unknown_outcome("Complete")
+        span = self._take_span()
         self._stop_renewing()
         # After two different results, the holder's own completion may be the other one.
         if outcome == "lost" and (self._sent_another or not response.lost.completed_by_holder):
-            raise self._lost(response.lost)
+            raise self._lost(response.lost, span)
 
     async def store(self) -> None:
         """Completes the claim. If the server rejects the result as invalid, completes it without a result."""
@@ -344,6 +375,7 @@ class ClaimCore(Held):
         self.check()
         self._stop_storing()
         message = self._abandonment(effect, reason, keep_checkpoint)
+        span = self._take_span()
         try:
             response: pb.AbandonResponse = await self._connection.call("Abandon", message)
         except asyncio.CancelledError:
@@ -354,7 +386,7 @@ class ClaimCore(Held):
             self._stop_renewing()
         outcome = response.WhichOneof("outcome")
         if outcome == "lost":
-            raise self._lost(response.lost)
+            raise self._lost(response.lost, span)
         if outcome is None:
             raise failure.unknown_outcome("Abandon")
 
@@ -377,7 +409,8 @@ class ClaimCore(Held):
         if self._result is None:
             super().dropped()
         elif not self.is_settled and self.is_owner_process():
-            self._connection.runtime.post(self._store_in_background)
+            # The garbage collector may be running in any request.
+            self._connection.runtime.post(lambda: trace.detached(self._store_in_background))
 
     def cleanup(self, error: BaseException | None) -> Callable[[], Coroutine[Any, Any, None]] | None:
         """Returns the cleanup for the end of a ``with`` block, if any. Thread-safe and fork-safe."""
@@ -553,6 +586,7 @@ class LockCore(Held):
     async def release(self) -> float:
         self.check()
         message, was_held = release_of(self._message), self.loss.loss is None
+        span = self._take_span()
         try:
             response: pb.ReleaseLockResponse = await self._connection.call("ReleaseLock", message)
         except asyncio.CancelledError:
@@ -562,7 +596,7 @@ class LockCore(Held):
             self._stop_renewing()
         outcome = response.WhichOneof("outcome")
         if outcome == "lost":
-            raise self._lost(response.lost)
+            raise self._lost(response.lost, span)
         if outcome is None:
             raise failure.unknown_outcome("ReleaseLock")
         self._is_released |= was_held

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from .transport import stream
+from .transport import stream, trace
 from .util import green
 from .util.event_loop import EventLoop
 from .util.forks import can_fork
@@ -140,7 +140,7 @@ def current() -> Runtime:
         _inherited.append(_current)
         created = _current = Runtime()
     # Under gevent this switches greenlets, which would deadlock on a lock that was created before patching.
-    created.thread.start()
+    trace.detached(created.thread.start)
     _register_worker_finalizer()
     return created
 

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from .._core.client import Core
 from .._core.connection import Connection
 from .._core.lease.acquisition import new_token
-from .._core.transport import failure
+from .._core.transport import failure, trace
 from ..errors import CallFailed, ErrorKind
 from ..request import Request
 from ..v1 import coordination_pb2 as pb
@@ -49,7 +49,7 @@ class Breaker:
         """Raises the last failure unless a probe finds the server reachable. Runs on the client's loop."""
         now = asyncio.get_running_loop().time()
         if self._probe is None or self._probe.done():
-            self._probe = asyncio.create_task(self._run_probe(core, request))
+            self._probe = trace.detached(asyncio.create_task, self._run_probe(core, request))
             self._wait_until = now + _PROBE_WAIT
         await asyncio.wait([self._probe], timeout=max(self._wait_until - now, 0))
         if (outage := self.outage) is not None:

@@ -255,7 +255,7 @@ class KeepAlive:
                     self._transport.reload_identity()
                 if end is not _EndReason.UNHEALTHY:
                     self._leases.unbind(self._number, self._now() if self._may_end_leases(end, error) else None)
-                self._close_stream(gracefully=end in (_EndReason.DRAINING, _EndReason.UNHEALTHY))
+                self._close_stream(gracefully=end not in (_EndReason.CLOSED, _EndReason.FAILED))
                 await asyncio.sleep(pause)
         finally:
             self._close_stream(gracefully=False)

@@ -16,7 +16,7 @@ from ...errors import CallFailed, DeadlineExceeded, QuotaExceeded, Unauthenticat
 from . import failure
 from .channel import MAX_MESSAGE
 from .limiter import Limiter, sheds_at_once
-from .transport import Transport
+from .transport import ACQUISITIONS, Transport
 from .wire import FOREVER, to_wire, wait_of
 
 log = logging.getLogger("claimlock")
@@ -36,7 +36,6 @@ _QUEUE_MARGIN = 0.5
 ATTEMPT_TIMEOUT = 2.5
 # Large requests get more time, because resending one that is only slow delays it further.
 _MIN_BYTES_PER_SECOND = 512 * 1024
-ACQUISITIONS = ("Claim", "AcquireLock")
 
 
 class Sender(Protocol):

@@ -172,6 +172,11 @@ def no_response_in_overload() -> CallFailed:
     return Unavailable(text, kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE", reason=OVERLOADED, retry_after=0.5)
 
 
+def drained(endpoint: str) -> CallFailed:
+    """The server ended a wait or a stream with OK in place of this error."""
+    return failure("UNAVAILABLE", "connection is draining; reconnect and retry", Details(DRAINING, 0.1), endpoint)
+
+
 def stream_is_down() -> CallFailed:
     """An ``end_on_close`` lease has no stream to renew on."""
     return Unavailable("KeepAlive stream is down", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
@@ -217,7 +222,8 @@ def of_call_error(error: pb.CallError, endpoint: str) -> CallFailed:
     """Converts a per-request error from a stream."""
     code = code_pb2.Code.Name(error.code) if error.code in code_pb2.Code.values() else "UNKNOWN"
     retry_after = from_wire(error.retry_after) if error.HasField("retry_after") else None
-    return failure(code, error.message, Details(error.reason, retry_after, not_executed=error.not_executed), endpoint)
+    violations = tuple(FieldViolation(each.field, each.description) for each in error.invalid_fields.fields)
+    return failure(code, error.message, Details(error.reason, retry_after, violations, error.not_executed), endpoint)
 
 
 def _advice(kind: ErrorKind, details: Details, text: str) -> str:

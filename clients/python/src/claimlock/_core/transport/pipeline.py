@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 
 from ...errors import CallFailed, ErrorKind
 from ...v1 import coordination_pb2 as pb
-from . import failure
+from . import failure, trace
 from .call import set_remaining_wait
 from .channel import MAX_MESSAGE
 from .stream import QueuedMessage
@@ -33,8 +33,8 @@ _IDLE_TIMEOUT = 30.0
 _CLOSE_TIMEOUT = 5.0
 # Per stream. Below the number of pending requests at which the server stops reading.
 _MAX_WAITERS = 9_000
-# Maximum overhead of a PipelineRequest, in bytes.
-_ENVELOPE = 64
+# Maximum overhead of a PipelineRequest, in bytes. Most of it is for the longest tracestate.
+_ENVELOPE = 32 * 1024
 # Each method's field in PipelineRequest and PipelineResponse. Renewals stay unary, or they would queue behind these.
 _FIELDS = {
     "Claim": "claim",
@@ -98,6 +98,7 @@ class Pipeline:
         self._last_request_id += 1
         request_id = self._last_request_id
         carried: dict[str, Any] = {_FIELDS[name]: message}
+        carried.update(trace.context(self._transport.config.traceparent))
         result = stream.send(
             pb.PipelineRequest(request_id=request_id, timeout=to_wire(deadline - loop.time()), **carried)
         )
@@ -208,13 +209,14 @@ class _Stream:
         waiting, self._waiting = self._waiting, {}
         if waiting:
             log.debug("Pipeline stream ended: %s", error or "closed by the server")
-        cause = self._call_error(error)
+        # The server ends a stream that has pending calls with OK only to drain it.
+        cause = self._call_error(error or failure.drained(self._channel.route.endpoint.url))
         for result, _ in waiting.values():
             _resolve(result, None if cause is None else failure.clone(cause))
         self._timer.cancel()
         self._stream.close()
 
-    def _call_error(self, error: Exception | None) -> CallFailed | None:
+    def _call_error(self, error: Exception) -> CallFailed | None:
         """The error for the pending calls, or None to resend each as a unary RPC."""
         if isinstance(error, CallFailed):
             if error.kind is ErrorKind.UNIMPLEMENTED and not self._has_responded:
@@ -231,7 +233,7 @@ class _Stream:
             if error.kind is ErrorKind.UNAVAILABLE or was_refused:
                 return error
         # The outcome of the individual calls is unknown.
-        return failure.stream_broke(str(error or "closed by the server"))
+        return failure.stream_broke(str(error))
 
 
 def _resolve(result: _ResponseFuture, value: pb.PipelineResponse | CallFailed | None) -> None:

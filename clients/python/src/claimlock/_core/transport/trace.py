@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import functools
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
+if TYPE_CHECKING:
+    from opentelemetry.trace import SpanContext
+
+T = TypeVar("T")
 _HEADERS = ("traceparent", "tracestate")
 
 
@@ -18,13 +25,39 @@ def _propagator() -> Any:
     return tracecontext.TraceContextTextMapPropagator()
 
 
+def _has_context() -> bool:
+    """No span can exist unless the application has imported OpenTelemetry and entered a context."""
+    current = getattr(sys.modules.get("opentelemetry.context"), "get_current", None)
+    return current is not None and bool(current())
+
+
 def context(traceparent: str | None) -> tuple[tuple[str, str], ...]:
     """Returns metadata for the current span, falling back to the configured ``traceparent``."""
-    # No span can exist unless the application has imported OpenTelemetry and entered a context.
-    current = getattr(sys.modules.get("opentelemetry.context"), "get_current", None)
-    if current is not None and current() and (propagator := _propagator()) is not None:
+    if _has_context() and (propagator := _propagator()) is not None:
         carrier: dict[str, str] = {}
-        propagator.inject(carrier)
+        with contextlib.suppress(Exception):
+            propagator.inject(carrier)
         if "traceparent" in carrier:
             return tuple((name, carrier[name]) for name in _HEADERS if name in carrier)
     return (("traceparent", traceparent),) if traceparent else ()
+
+
+def sampled_span() -> SpanContext | None:
+    """The IDs of the current span, if it is sampled."""
+    if _has_context():
+        with contextlib.suppress(Exception):
+            span: SpanContext = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()
+            return span if span.is_valid and span.trace_flags.sampled else None
+    return None
+
+
+def detached(start: Callable[..., T], *args: object) -> T:
+    """Calls ``start`` without the current span and baggage, so that its tasks, threads and RPCs belong to no request.
+
+    Other context variables are kept.
+    """
+    if not _has_context():
+        return start(*args)
+    api, variables = sys.modules["opentelemetry.context"], contextvars.copy_context()
+    variables.run(api.attach, api.Context())
+    return variables.run(start, *args)

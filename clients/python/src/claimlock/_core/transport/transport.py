@@ -32,11 +32,14 @@ _MAX_WAITERS = 900
 _WAITER_OPTIONS = (("grpc.client_idle_timeout_ms", 30_000),)
 # Limits reconnects while every server fails. The rate is per endpoint.
 _CONNECTS_PER_SECOND = 2
+ACQUISITIONS = ("Claim", "AcquireLock")
 RENEWALS = ("RenewClaim", "RenewLock")
 # Seconds for which renewals use the primary channel after the server has refused their own connection.
 _SHARE_FOR = 10.0
 # Lets the server end long requests with DRAINING before a proxy times them out.
 _RESUMABLE = (("claimlock-resumable", "true"),)
+# Makes it end them with OK instead, because gRPC instrumentation would record every rotation as an error.
+_DRAIN_OK = (("claimlock-drain-ok", "true"),)
 
 
 class ChannelConfig:
@@ -115,7 +118,7 @@ class Transport:
             self._retire(self._renewals)
             self._renewals, self._share_until = None, self._loop.time() + _SHARE_FOR
         if self._connecting is None and not self.is_closed and self._needs_new_channel():
-            self._connecting = self._loop.create_task(self._connect())
+            self._connecting = trace.detached(self._loop.create_task, self._connect())
         if (connecting := self._connecting) is not None:
             await asyncio.wait([connecting], timeout=None if deadline is None else deadline - self._loop.time())
             if connecting.done():
@@ -186,9 +189,13 @@ class Transport:
         channel = self._waiter_channel()
         channel.capacity -= 1
         try:
-            return await channel.call(name, message, metadata, deadline)
+            response = await channel.call(name, message, metadata + _DRAIN_OK, deadline)
         finally:
             channel.capacity += 1
+        # An outcome that this client does not know still counts toward the size.
+        if name in ACQUISITIONS and not response.ByteSize():
+            raise failure.drained(channel.route.endpoint.url)
+        return response
 
     def _waiter_channel(self) -> Channel:
         for channel in self._channels:
@@ -200,6 +207,11 @@ class Transport:
     def _metadata(self) -> Metadata:
         return _RESUMABLE + self.config.credential.metadata
 
+    def _open_stream(self, channel: Channel, name: str, *callbacks: Any) -> Stream[Any, Any]:
+        """A stream serves many requests, so it ignores the current span."""
+        metadata = self._metadata() + _DRAIN_OK + trace.detached(trace.context, self.config.traceparent)
+        return trace.detached(channel.open_stream, name, metadata, *callbacks)
+
     def open_keep_alive(
         self,
         channel: Channel,
@@ -208,7 +220,7 @@ class Transport:
         ended: Callable[[Exception | None], None],
     ) -> Stream[pb.KeepAliveRequest, pb.KeepAliveResponse]:
         """Opens a KeepAlive stream. The callbacks run on the loop."""
-        return channel.open_stream("KeepAlive", self._metadata(), on_open, on_message, ended)
+        return self._open_stream(channel, "KeepAlive", on_open, on_message, ended)
 
     def open_pipeline(
         self,
@@ -217,10 +229,8 @@ class Transport:
         ended: Callable[[Exception | None], None],
         is_needed: Callable[[], bool],
     ) -> Stream[pb.PipelineRequest, pb.PipelineResponse]:
-        """Opens a Pipeline stream on the primary channel. It serves many spans, so it ignores the current one."""
-        traceparent = self.config.traceparent
-        metadata = self._metadata() + ((("traceparent", traceparent),) if traceparent else ())
-        return self.primary.open_stream("Pipeline", metadata, on_open, on_message, ended, is_needed)
+        """Opens a Pipeline stream on the primary channel."""
+        return self._open_stream(self.primary, "Pipeline", on_open, on_message, ended, is_needed)
 
     def close(self) -> None:
         """Closes all channels and cancels their calls."""
