@@ -305,6 +305,7 @@ fn call_error(status: &Status) -> Bytes {
     let reason = details.error_info().map(|info| info.reason.clone());
     let after = details.retry_info().and_then(|retry| retry.retry_delay);
     let error = CallError {
+        invalid_fields: None,
         code: status.code().into(),
         message: status.message().to_owned(),
         reason: reason.unwrap_or_default(),

@@ -2120,12 +2120,15 @@ func (x *LockHeld) GetRetryAfter() *durationpb.Duration {
 }
 
 type LockHolder struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Holder        string                 `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
-	FencingToken  int64                  `protobuf:"varint,2,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
-	Mode          LockMode               `protobuf:"varint,3,opt,name=mode,proto3,enum=claimlock.v1.LockMode" json:"mode,omitempty"`
-	HeldFor       *durationpb.Duration   `protobuf:"bytes,4,opt,name=held_for,json=heldFor,proto3" json:"held_for,omitempty"`
-	LeaseLeft     *durationpb.Duration   `protobuf:"bytes,5,opt,name=lease_left,json=leaseLeft,proto3" json:"lease_left,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Holder       string                 `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
+	FencingToken int64                  `protobuf:"varint,2,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
+	Mode         LockMode               `protobuf:"varint,3,opt,name=mode,proto3,enum=claimlock.v1.LockMode" json:"mode,omitempty"`
+	HeldFor      *durationpb.Duration   `protobuf:"bytes,4,opt,name=held_for,json=heldFor,proto3" json:"held_for,omitempty"`
+	LeaseLeft    *durationpb.Duration   `protobuf:"bytes,5,opt,name=lease_left,json=leaseLeft,proto3" json:"lease_left,omitempty"`
+	// The W3C trace ID of the AcquireLock request, if it was traced. Set only by GetLock, and never
+	// on a lock quorum.
+	TraceId       *string `protobuf:"bytes,6,opt,name=trace_id,json=traceId,proto3,oneof" json:"trace_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2193,6 +2196,13 @@ func (x *LockHolder) GetLeaseLeft() *durationpb.Duration {
 		return x.LeaseLeft
 	}
 	return nil
+}
+
+func (x *LockHolder) GetTraceId() string {
+	if x != nil && x.TraceId != nil {
+		return *x.TraceId
+	}
+	return ""
 }
 
 type RenewLockRequest struct {
@@ -3187,7 +3197,10 @@ type PipelineRequest struct {
 	//	*PipelineRequest_RenewLock
 	//	*PipelineRequest_ReleaseLock
 	//	*PipelineRequest_Cancel
-	Call          isPipelineRequest_Call `protobuf_oneof:"call"`
+	Call isPipelineRequest_Call `protobuf_oneof:"call"`
+	// The call's W3C trace context, which a unary RPC sends as metadata. An invalid one is ignored.
+	Traceparent   *string `protobuf:"bytes,11,opt,name=traceparent,proto3,oneof" json:"traceparent,omitempty"`
+	Tracestate    *string `protobuf:"bytes,12,opt,name=tracestate,proto3,oneof" json:"tracestate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3313,6 +3326,20 @@ func (x *PipelineRequest) GetCancel() *CancelCall {
 		}
 	}
 	return nil
+}
+
+func (x *PipelineRequest) GetTraceparent() string {
+	if x != nil && x.Traceparent != nil {
+		return *x.Traceparent
+	}
+	return ""
+}
+
+func (x *PipelineRequest) GetTracestate() string {
+	if x != nil && x.Tracestate != nil {
+		return *x.Tracestate
+	}
+	return ""
 }
 
 type isPipelineRequest_Call interface {
@@ -3603,7 +3630,9 @@ type CallError struct {
 	RetryAfter *durationpb.Duration `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3,oneof" json:"retry_after,omitempty"`
 	// True if this attempt is known to have had no effect, although its code leaves that open. A unary
 	// error has "not_executed": "true" in the metadata of its google.rpc.ErrorInfo instead.
-	NotExecuted   *bool `protobuf:"varint,5,opt,name=not_executed,json=notExecuted,proto3,oneof" json:"not_executed,omitempty"`
+	NotExecuted *bool `protobuf:"varint,5,opt,name=not_executed,json=notExecuted,proto3,oneof" json:"not_executed,omitempty"`
+	// The invalid fields, which a unary error has in its google.rpc.BadRequest.
+	InvalidFields *InvalidFields `protobuf:"bytes,6,opt,name=invalid_fields,json=invalidFields,proto3,oneof" json:"invalid_fields,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3673,6 +3702,111 @@ func (x *CallError) GetNotExecuted() bool {
 	return false
 }
 
+func (x *CallError) GetInvalidFields() *InvalidFields {
+	if x != nil {
+		return x.InvalidFields
+	}
+	return nil
+}
+
+type InvalidFields struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Fields        []*InvalidField        `protobuf:"bytes,1,rep,name=fields,proto3" json:"fields,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InvalidFields) Reset() {
+	*x = InvalidFields{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InvalidFields) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InvalidFields) ProtoMessage() {}
+
+func (x *InvalidFields) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InvalidFields.ProtoReflect.Descriptor instead.
+func (*InvalidFields) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *InvalidFields) GetFields() []*InvalidField {
+	if x != nil {
+		return x.Fields
+	}
+	return nil
+}
+
+type InvalidField struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The protobuf field name, such as "claim_token".
+	Field string `protobuf:"bytes,1,opt,name=field,proto3" json:"field,omitempty"`
+	// Why the value was rejected.
+	Description   string `protobuf:"bytes,2,opt,name=description,proto3" json:"description,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InvalidField) Reset() {
+	*x = InvalidField{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InvalidField) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InvalidField) ProtoMessage() {}
+
+func (x *InvalidField) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InvalidField.ProtoReflect.Descriptor instead.
+func (*InvalidField) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *InvalidField) GetField() string {
+	if x != nil {
+		return x.Field
+	}
+	return ""
+}
+
+func (x *InvalidField) GetDescription() string {
+	if x != nil {
+		return x.Description
+	}
+	return ""
+}
+
 type WatchLockRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Tenant   string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
@@ -3688,7 +3822,7 @@ type WatchLockRequest struct {
 
 func (x *WatchLockRequest) Reset() {
 	*x = WatchLockRequest{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3700,7 +3834,7 @@ func (x *WatchLockRequest) String() string {
 func (*WatchLockRequest) ProtoMessage() {}
 
 func (x *WatchLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3713,7 +3847,7 @@ func (x *WatchLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchLockRequest.ProtoReflect.Descriptor instead.
 func (*WatchLockRequest) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{40}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *WatchLockRequest) GetTenant() string {
@@ -3754,7 +3888,7 @@ type WatchLockResponse struct {
 
 func (x *WatchLockResponse) Reset() {
 	*x = WatchLockResponse{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3766,7 +3900,7 @@ func (x *WatchLockResponse) String() string {
 func (*WatchLockResponse) ProtoMessage() {}
 
 func (x *WatchLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3779,7 +3913,7 @@ func (x *WatchLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchLockResponse.ProtoReflect.Descriptor instead.
 func (*WatchLockResponse) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{41}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *WatchLockResponse) GetHolder() *LockHolder {
@@ -3949,7 +4083,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\aholders\x18\x01 \x03(\v2\x18.claimlock.v1.LockHolderR\aholders\x12!\n" +
 	"\fqueue_length\x18\x02 \x01(\x05R\vqueueLength\x12:\n" +
 	"\vretry_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"retryAfter\"\xe5\x01\n" +
+	"retryAfter\"\x92\x02\n" +
 	"\n" +
 	"LockHolder\x12\x16\n" +
 	"\x06holder\x18\x01 \x01(\tR\x06holder\x12#\n" +
@@ -3957,7 +4091,9 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\x04mode\x18\x03 \x01(\x0e2\x16.claimlock.v1.LockModeR\x04mode\x124\n" +
 	"\bheld_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\aheldFor\x128\n" +
 	"\n" +
-	"lease_left\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\tleaseLeft\"\x96\x01\n" +
+	"lease_left\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\tleaseLeft\x12\x1e\n" +
+	"\btrace_id\x18\x06 \x01(\tH\x00R\atraceId\x88\x01\x01B\v\n" +
+	"\t_trace_id\"\x96\x01\n" +
 	"\x10RenewLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x1d\n" +
@@ -4024,7 +4160,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\vretry_after\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"retryAfter\"\n" +
 	"\n" +
-	"\bDraining\"\xdf\x04\n" +
+	"\bDraining\"\xca\x05\n" +
 	"\x0fPipelineRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x03R\trequestId\x123\n" +
@@ -4039,8 +4175,14 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"renew_lock\x18\b \x01(\v2\x1e.claimlock.v1.RenewLockRequestH\x00R\trenewLock\x12E\n" +
 	"\frelease_lock\x18\t \x01(\v2 .claimlock.v1.ReleaseLockRequestH\x00R\vreleaseLock\x122\n" +
 	"\x06cancel\x18\n" +
-	" \x01(\v2\x18.claimlock.v1.CancelCallH\x00R\x06cancelB\x06\n" +
-	"\x04call\"\f\n" +
+	" \x01(\v2\x18.claimlock.v1.CancelCallH\x00R\x06cancel\x12%\n" +
+	"\vtraceparent\x18\v \x01(\tH\x01R\vtraceparent\x88\x01\x01\x12#\n" +
+	"\n" +
+	"tracestate\x18\f \x01(\tH\x02R\n" +
+	"tracestate\x88\x01\x01B\x06\n" +
+	"\x04callB\x0e\n" +
+	"\f_traceparentB\r\n" +
+	"\v_tracestate\"\f\n" +
 	"\n" +
 	"CancelCall\"\xb1\x04\n" +
 	"\x10PipelineResponse\x12\x1d\n" +
@@ -4056,16 +4198,23 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"renew_lock\x18\b \x01(\v2\x1f.claimlock.v1.RenewLockResponseH\x00R\trenewLock\x12F\n" +
 	"\frelease_lock\x18\t \x01(\v2!.claimlock.v1.ReleaseLockResponseH\x00R\vreleaseLockB\b\n" +
-	"\x06result\"\xdb\x01\n" +
+	"\x06result\"\xb7\x02\n" +
 	"\tCallError\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12?\n" +
 	"\vretry_after\x18\x04 \x01(\v2\x19.google.protobuf.DurationH\x00R\n" +
 	"retryAfter\x88\x01\x01\x12&\n" +
-	"\fnot_executed\x18\x05 \x01(\bH\x01R\vnotExecuted\x88\x01\x01B\x0e\n" +
+	"\fnot_executed\x18\x05 \x01(\bH\x01R\vnotExecuted\x88\x01\x01\x12G\n" +
+	"\x0einvalid_fields\x18\x06 \x01(\v2\x1b.claimlock.v1.InvalidFieldsH\x02R\rinvalidFields\x88\x01\x01B\x0e\n" +
 	"\f_retry_afterB\x0f\n" +
-	"\r_not_executed\"\xa5\x01\n" +
+	"\r_not_executedB\x11\n" +
+	"\x0f_invalid_fields\"C\n" +
+	"\rInvalidFields\x122\n" +
+	"\x06fields\x18\x01 \x03(\v2\x1a.claimlock.v1.InvalidFieldR\x06fields\"F\n" +
+	"\fInvalidField\x12\x14\n" +
+	"\x05field\x18\x01 \x01(\tR\x05field\x12 \n" +
+	"\vdescription\x18\x02 \x01(\tR\vdescription\"\xa5\x01\n" +
 	"\x10WatchLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12.\n" +
@@ -4122,7 +4271,7 @@ func file_claimlock_v1_coordination_proto_rawDescGZIP() []byte {
 }
 
 var file_claimlock_v1_coordination_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_claimlock_v1_coordination_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_claimlock_v1_coordination_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_claimlock_v1_coordination_proto_goTypes = []any{
 	(LeaseOverPolicy)(0),          // 0: claimlock.v1.LeaseOverPolicy
 	(AbandonEffect)(0),            // 1: claimlock.v1.AbandonEffect
@@ -4168,15 +4317,17 @@ var file_claimlock_v1_coordination_proto_goTypes = []any{
 	(*CancelCall)(nil),            // 41: claimlock.v1.CancelCall
 	(*PipelineResponse)(nil),      // 42: claimlock.v1.PipelineResponse
 	(*CallError)(nil),             // 43: claimlock.v1.CallError
-	(*WatchLockRequest)(nil),      // 44: claimlock.v1.WatchLockRequest
-	(*WatchLockResponse)(nil),     // 45: claimlock.v1.WatchLockResponse
-	(*durationpb.Duration)(nil),   // 46: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 47: google.protobuf.Timestamp
+	(*InvalidFields)(nil),         // 44: claimlock.v1.InvalidFields
+	(*InvalidField)(nil),          // 45: claimlock.v1.InvalidField
+	(*WatchLockRequest)(nil),      // 46: claimlock.v1.WatchLockRequest
+	(*WatchLockResponse)(nil),     // 47: claimlock.v1.WatchLockResponse
+	(*durationpb.Duration)(nil),   // 48: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 49: google.protobuf.Timestamp
 }
 var file_claimlock_v1_coordination_proto_depIdxs = []int32{
-	46, // 0: claimlock.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
-	46, // 1: claimlock.v1.ClaimRequest.retention:type_name -> google.protobuf.Duration
-	46, // 2: claimlock.v1.ClaimRequest.wait:type_name -> google.protobuf.Duration
+	48, // 0: claimlock.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
+	48, // 1: claimlock.v1.ClaimRequest.retention:type_name -> google.protobuf.Duration
+	48, // 2: claimlock.v1.ClaimRequest.wait:type_name -> google.protobuf.Duration
 	0,  // 3: claimlock.v1.ClaimRequest.on_lease_over:type_name -> claimlock.v1.LeaseOverPolicy
 	6,  // 4: claimlock.v1.ClaimResponse.claimed:type_name -> claimlock.v1.Claimed
 	7,  // 5: claimlock.v1.ClaimResponse.in_flight:type_name -> claimlock.v1.InFlight
@@ -4184,52 +4335,52 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	9,  // 7: claimlock.v1.ClaimResponse.mismatch:type_name -> claimlock.v1.Mismatch
 	10, // 8: claimlock.v1.ClaimResponse.uncertain:type_name -> claimlock.v1.Uncertain
 	32, // 9: claimlock.v1.ClaimResponse.lost:type_name -> claimlock.v1.Lost
-	46, // 10: claimlock.v1.Claimed.lease_left:type_name -> google.protobuf.Duration
-	46, // 11: claimlock.v1.InFlight.retry_after:type_name -> google.protobuf.Duration
-	46, // 12: claimlock.v1.InFlight.lease_left:type_name -> google.protobuf.Duration
-	47, // 13: claimlock.v1.InFlight.claimed_at:type_name -> google.protobuf.Timestamp
+	48, // 10: claimlock.v1.Claimed.lease_left:type_name -> google.protobuf.Duration
+	48, // 11: claimlock.v1.InFlight.retry_after:type_name -> google.protobuf.Duration
+	48, // 12: claimlock.v1.InFlight.lease_left:type_name -> google.protobuf.Duration
+	49, // 13: claimlock.v1.InFlight.claimed_at:type_name -> google.protobuf.Timestamp
 	11, // 14: claimlock.v1.Replay.response:type_name -> claimlock.v1.StoredResponse
-	47, // 15: claimlock.v1.Replay.completed_at:type_name -> google.protobuf.Timestamp
-	46, // 16: claimlock.v1.Replay.retention_left:type_name -> google.protobuf.Duration
-	47, // 17: claimlock.v1.Uncertain.since:type_name -> google.protobuf.Timestamp
+	49, // 15: claimlock.v1.Replay.completed_at:type_name -> google.protobuf.Timestamp
+	48, // 16: claimlock.v1.Replay.retention_left:type_name -> google.protobuf.Duration
+	49, // 17: claimlock.v1.Uncertain.since:type_name -> google.protobuf.Timestamp
 	12, // 18: claimlock.v1.StoredResponse.headers:type_name -> claimlock.v1.Header
-	46, // 19: claimlock.v1.RenewClaimRequest.lease:type_name -> google.protobuf.Duration
+	48, // 19: claimlock.v1.RenewClaimRequest.lease:type_name -> google.protobuf.Duration
 	31, // 20: claimlock.v1.RenewClaimResponse.renewed:type_name -> claimlock.v1.Renewed
 	32, // 21: claimlock.v1.RenewClaimResponse.lost:type_name -> claimlock.v1.Lost
 	11, // 22: claimlock.v1.CompleteRequest.response:type_name -> claimlock.v1.StoredResponse
-	46, // 23: claimlock.v1.CompleteRequest.retention:type_name -> google.protobuf.Duration
-	46, // 24: claimlock.v1.CompleteRequest.response_retention:type_name -> google.protobuf.Duration
+	48, // 23: claimlock.v1.CompleteRequest.retention:type_name -> google.protobuf.Duration
+	48, // 24: claimlock.v1.CompleteRequest.response_retention:type_name -> google.protobuf.Duration
 	17, // 25: claimlock.v1.CompleteResponse.completed:type_name -> claimlock.v1.Completed
 	32, // 26: claimlock.v1.CompleteResponse.lost:type_name -> claimlock.v1.Lost
-	46, // 27: claimlock.v1.Completed.retention_left:type_name -> google.protobuf.Duration
+	48, // 27: claimlock.v1.Completed.retention_left:type_name -> google.protobuf.Duration
 	1,  // 28: claimlock.v1.AbandonRequest.effect:type_name -> claimlock.v1.AbandonEffect
 	20, // 29: claimlock.v1.AbandonResponse.abandoned:type_name -> claimlock.v1.Abandoned
 	32, // 30: claimlock.v1.AbandonResponse.lost:type_name -> claimlock.v1.Lost
-	46, // 31: claimlock.v1.AcquireLockRequest.lease:type_name -> google.protobuf.Duration
-	46, // 32: claimlock.v1.AcquireLockRequest.wait:type_name -> google.protobuf.Duration
+	48, // 31: claimlock.v1.AcquireLockRequest.lease:type_name -> google.protobuf.Duration
+	48, // 32: claimlock.v1.AcquireLockRequest.wait:type_name -> google.protobuf.Duration
 	2,  // 33: claimlock.v1.AcquireLockRequest.mode:type_name -> claimlock.v1.LockMode
-	46, // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
-	46, // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
+	48, // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
+	48, // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
 	23, // 36: claimlock.v1.AcquireLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
 	24, // 37: claimlock.v1.AcquireLockResponse.held:type_name -> claimlock.v1.LockHeld
 	32, // 38: claimlock.v1.AcquireLockResponse.lost:type_name -> claimlock.v1.Lost
-	46, // 39: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
-	46, // 40: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
+	48, // 39: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
+	48, // 40: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
 	25, // 41: claimlock.v1.LockHeld.holders:type_name -> claimlock.v1.LockHolder
-	46, // 42: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
+	48, // 42: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
 	2,  // 43: claimlock.v1.LockHolder.mode:type_name -> claimlock.v1.LockMode
-	46, // 44: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
-	46, // 45: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
-	46, // 46: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
+	48, // 44: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
+	48, // 45: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
+	48, // 46: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
 	31, // 47: claimlock.v1.RenewLockResponse.renewed:type_name -> claimlock.v1.Renewed
 	32, // 48: claimlock.v1.RenewLockResponse.lost:type_name -> claimlock.v1.Lost
 	30, // 49: claimlock.v1.ReleaseLockResponse.released:type_name -> claimlock.v1.Released
 	32, // 50: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
-	46, // 51: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
-	46, // 52: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
+	48, // 51: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
+	48, // 52: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
 	3,  // 53: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
 	34, // 54: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
-	46, // 55: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
+	48, // 55: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
 	35, // 56: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
 	36, // 57: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
 	34, // 58: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
@@ -4238,8 +4389,8 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	38, // 61: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
 	39, // 62: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
 	43, // 63: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
-	46, // 64: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
-	46, // 65: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
+	48, // 64: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
+	48, // 65: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
 	4,  // 66: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
 	13, // 67: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
 	15, // 68: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
@@ -4256,34 +4407,36 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	22, // 79: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
 	27, // 80: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
 	29, // 81: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
-	46, // 82: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
-	46, // 83: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
-	25, // 84: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
-	4,  // 85: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
-	13, // 86: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
-	15, // 87: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
-	18, // 88: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
-	21, // 89: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
-	26, // 90: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
-	28, // 91: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
-	33, // 92: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
-	40, // 93: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
-	44, // 94: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
-	5,  // 95: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
-	14, // 96: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
-	16, // 97: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
-	19, // 98: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
-	22, // 99: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
-	27, // 100: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
-	29, // 101: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
-	37, // 102: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
-	42, // 103: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
-	45, // 104: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
-	95, // [95:105] is the sub-list for method output_type
-	85, // [85:95] is the sub-list for method input_type
-	85, // [85:85] is the sub-list for extension type_name
-	85, // [85:85] is the sub-list for extension extendee
-	0,  // [0:85] is the sub-list for field type_name
+	48, // 82: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
+	44, // 83: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
+	45, // 84: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
+	48, // 85: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
+	25, // 86: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
+	4,  // 87: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
+	13, // 88: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
+	15, // 89: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
+	18, // 90: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
+	21, // 91: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
+	26, // 92: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
+	28, // 93: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
+	33, // 94: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
+	40, // 95: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
+	46, // 96: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
+	5,  // 97: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
+	14, // 98: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
+	16, // 99: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
+	19, // 100: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
+	22, // 101: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
+	27, // 102: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
+	29, // 103: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
+	37, // 104: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
+	42, // 105: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
+	47, // 106: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
+	97, // [97:107] is the sub-list for method output_type
+	87, // [87:97] is the sub-list for method input_type
+	87, // [87:87] is the sub-list for extension type_name
+	87, // [87:87] is the sub-list for extension extendee
+	0,  // [0:87] is the sub-list for field type_name
 }
 
 func init() { file_claimlock_v1_coordination_proto_init() }
@@ -4325,6 +4478,7 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*AcquireLockResponse_Lost)(nil),
 	}
 	file_claimlock_v1_coordination_proto_msgTypes[19].OneofWrappers = []any{}
+	file_claimlock_v1_coordination_proto_msgTypes[21].OneofWrappers = []any{}
 	file_claimlock_v1_coordination_proto_msgTypes[23].OneofWrappers = []any{
 		(*RenewLockResponse_Renewed)(nil),
 		(*RenewLockResponse_Lost)(nil),
@@ -4366,14 +4520,14 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*PipelineResponse_ReleaseLock)(nil),
 	}
 	file_claimlock_v1_coordination_proto_msgTypes[39].OneofWrappers = []any{}
-	file_claimlock_v1_coordination_proto_msgTypes[41].OneofWrappers = []any{}
+	file_claimlock_v1_coordination_proto_msgTypes[43].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_claimlock_v1_coordination_proto_rawDesc), len(file_claimlock_v1_coordination_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   42,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -338,18 +338,20 @@ class LockHeld(_message.Message):
     def __init__(self, holders: _Optional[_Iterable[_Union[LockHolder, _Mapping]]] = ..., queue_length: _Optional[int] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class LockHolder(_message.Message):
-    __slots__ = ("holder", "fencing_token", "mode", "held_for", "lease_left")
+    __slots__ = ("holder", "fencing_token", "mode", "held_for", "lease_left", "trace_id")
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     HELD_FOR_FIELD_NUMBER: _ClassVar[int]
     LEASE_LEFT_FIELD_NUMBER: _ClassVar[int]
+    TRACE_ID_FIELD_NUMBER: _ClassVar[int]
     holder: str
     fencing_token: int
     mode: LockMode
     held_for: _duration_pb2.Duration
     lease_left: _duration_pb2.Duration
-    def __init__(self, holder: _Optional[str] = ..., fencing_token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    trace_id: str
+    def __init__(self, holder: _Optional[str] = ..., fencing_token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., trace_id: _Optional[str] = ...) -> None: ...
 
 class RenewLockRequest(_message.Message):
     __slots__ = ("tenant", "resource", "lock_token", "lease")
@@ -484,7 +486,7 @@ class Draining(_message.Message):
     def __init__(self) -> None: ...
 
 class PipelineRequest(_message.Message):
-    __slots__ = ("request_id", "timeout", "claim", "renew_claim", "complete", "abandon", "acquire_lock", "renew_lock", "release_lock", "cancel")
+    __slots__ = ("request_id", "timeout", "claim", "renew_claim", "complete", "abandon", "acquire_lock", "renew_lock", "release_lock", "cancel", "traceparent", "tracestate")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     CLAIM_FIELD_NUMBER: _ClassVar[int]
@@ -495,6 +497,8 @@ class PipelineRequest(_message.Message):
     RENEW_LOCK_FIELD_NUMBER: _ClassVar[int]
     RELEASE_LOCK_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    TRACESTATE_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     timeout: _duration_pb2.Duration
     claim: ClaimRequest
@@ -505,7 +509,9 @@ class PipelineRequest(_message.Message):
     renew_lock: RenewLockRequest
     release_lock: ReleaseLockRequest
     cancel: CancelCall
-    def __init__(self, request_id: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., claim: _Optional[_Union[ClaimRequest, _Mapping]] = ..., renew_claim: _Optional[_Union[RenewClaimRequest, _Mapping]] = ..., complete: _Optional[_Union[CompleteRequest, _Mapping]] = ..., abandon: _Optional[_Union[AbandonRequest, _Mapping]] = ..., acquire_lock: _Optional[_Union[AcquireLockRequest, _Mapping]] = ..., renew_lock: _Optional[_Union[RenewLockRequest, _Mapping]] = ..., release_lock: _Optional[_Union[ReleaseLockRequest, _Mapping]] = ..., cancel: _Optional[_Union[CancelCall, _Mapping]] = ...) -> None: ...
+    traceparent: str
+    tracestate: str
+    def __init__(self, request_id: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., claim: _Optional[_Union[ClaimRequest, _Mapping]] = ..., renew_claim: _Optional[_Union[RenewClaimRequest, _Mapping]] = ..., complete: _Optional[_Union[CompleteRequest, _Mapping]] = ..., abandon: _Optional[_Union[AbandonRequest, _Mapping]] = ..., acquire_lock: _Optional[_Union[AcquireLockRequest, _Mapping]] = ..., renew_lock: _Optional[_Union[RenewLockRequest, _Mapping]] = ..., release_lock: _Optional[_Union[ReleaseLockRequest, _Mapping]] = ..., cancel: _Optional[_Union[CancelCall, _Mapping]] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class CancelCall(_message.Message):
     __slots__ = ()
@@ -534,18 +540,34 @@ class PipelineResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[CallError, _Mapping]] = ..., claim: _Optional[_Union[ClaimResponse, _Mapping]] = ..., renew_claim: _Optional[_Union[RenewClaimResponse, _Mapping]] = ..., complete: _Optional[_Union[CompleteResponse, _Mapping]] = ..., abandon: _Optional[_Union[AbandonResponse, _Mapping]] = ..., acquire_lock: _Optional[_Union[AcquireLockResponse, _Mapping]] = ..., renew_lock: _Optional[_Union[RenewLockResponse, _Mapping]] = ..., release_lock: _Optional[_Union[ReleaseLockResponse, _Mapping]] = ...) -> None: ...
 
 class CallError(_message.Message):
-    __slots__ = ("code", "message", "reason", "retry_after", "not_executed")
+    __slots__ = ("code", "message", "reason", "retry_after", "not_executed", "invalid_fields")
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
     NOT_EXECUTED_FIELD_NUMBER: _ClassVar[int]
+    INVALID_FIELDS_FIELD_NUMBER: _ClassVar[int]
     code: int
     message: str
     reason: str
     retry_after: _duration_pb2.Duration
     not_executed: bool
-    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., not_executed: _Optional[bool] = ...) -> None: ...
+    invalid_fields: InvalidFields
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., not_executed: _Optional[bool] = ..., invalid_fields: _Optional[_Union[InvalidFields, _Mapping]] = ...) -> None: ...
+
+class InvalidFields(_message.Message):
+    __slots__ = ("fields",)
+    FIELDS_FIELD_NUMBER: _ClassVar[int]
+    fields: _containers.RepeatedCompositeFieldContainer[InvalidField]
+    def __init__(self, fields: _Optional[_Iterable[_Union[InvalidField, _Mapping]]] = ...) -> None: ...
+
+class InvalidField(_message.Message):
+    __slots__ = ("field", "description")
+    FIELD_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    field: str
+    description: str
+    def __init__(self, field: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
 
 class WatchLockRequest(_message.Message):
     __slots__ = ("tenant", "resource", "known_fencing_token", "wait")
