@@ -1,6 +1,7 @@
 //! The low-level RPC methods, with deadlines and retries.
 
 use crate::backoff::{RetrySchedule, attempt_deadline};
+use crate::credential::TRACE_HEADERS;
 use crate::failure::{Failure, FailureKind};
 use crate::internal::proto;
 use crate::internal::proto::admin_service_client::AdminServiceClient;
@@ -19,8 +20,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// A `tracestate` comes from the application's callers, and a huge one would fail the call.
-const MAX_TRACE_HEADER: usize = 512;
 const NO_RESPONSE: &str = "server overloaded: no response; retry with the same token";
 
 /// The result of a health check.
@@ -302,7 +301,7 @@ impl Client {
     ) -> Option<Result<Outcome, Failure>> {
         let pipeline = self.shared.pipeline.as_ref()?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let pending = pipeline.call(timeout, call());
+        let pending = pipeline.call(timeout, call(), self.trace_headers());
         let response = match tokio::time::timeout_at(deadline, pending).await {
             Ok(response) => response?,
             Err(_) => return Some(Err(Failure::deadline_exceeded(self.endpoint()))),
@@ -328,17 +327,9 @@ impl Client {
         let mut request = Request::new(message);
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         self.shared.metadata.apply(request.metadata_mut());
-        if let Some(traceparent) = self.traceparent.clone() {
-            request.metadata_mut().insert("traceparent", traceparent);
-        }
-        if let Some(context) = self.trace_context.as_ref().map(|current| current.0()) {
-            for name in ["traceparent", "tracestate"] {
-                let value = context
-                    .get(name)
-                    .filter(|value| (1..=MAX_TRACE_HEADER).contains(&value.len()));
-                if let Some(value) = value.and_then(|value| value.parse().ok()) {
-                    request.metadata_mut().insert(name, value);
-                }
+        for (name, value) in TRACE_HEADERS.into_iter().zip(self.trace_headers()) {
+            if let Some(value) = value {
+                request.metadata_mut().insert(name, value);
             }
         }
         // Holding the `Arc` reserves a slot on that connection until the response arrives.

@@ -77,12 +77,13 @@ impl Claim {
             lease: message.lease,
             ..Default::default()
         };
-        let renewing = client.clone();
+        let renewing = client.without_trace();
         let renewer = RenewalHandle::start(terms, stream_lease, move |deadline| {
             let client = renewing.with_deadline(deadline);
             let renewal = renewal.clone();
             async move { parse_renewal(client.rpc().renew_claim(renewal).await?) }
         });
+        let renewer = renewer.traced(client.loss_trace(granted.fencing_token));
         // The token may have saved checkpoints earlier, so start above their sequence numbers.
         let checkpoints = if granted.already_held {
             time::unix_millis()

@@ -1,8 +1,9 @@
 //! The client, and the state that its clones share.
 
-use crate::credential::CallMetadata;
+use crate::credential::{CallMetadata, TRACE_HEADERS, TraceHeaders, trace_header};
 use crate::keep_alive::stream::KeepAlive;
 use crate::limiter::Limiter;
+use crate::loss_trace::LossTrace;
 use crate::pipeline::Pipeline;
 use crate::settings::{BadSettings, Settings};
 use crate::transport::{Channel, Channels, Dialer, TlsFiles};
@@ -12,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
-use tonic::metadata::{Ascii, MetadataValue};
 
 /// A Claimlock client. Cheap to clone; connects on first use.
 #[derive(Clone)]
@@ -24,8 +24,8 @@ pub struct Client {
     pub(crate) waits_for_slot: bool,
     /// Whether a waiting call keeps retrying, beyond the call timeout, while the store is unavailable.
     pub(crate) waits_through_outages: bool,
-    /// Overrides [`Settings::traceparent`] in unary calls.
-    pub(crate) traceparent: Option<MetadataValue<Ascii>>,
+    /// The `traceparent` and `tracestate` of an HTTP request. They override [`Settings::traceparent`].
+    request_trace: TraceHeaders,
     pub(crate) trace_context: Option<Arc<TraceContext>>,
 }
 
@@ -138,7 +138,7 @@ impl Client {
             sheds_load: true,
             waits_for_slot: true,
             waits_through_outages: true,
-            traceparent: None,
+            request_trace: TraceHeaders::default(),
             trace_context: None,
         })
     }
@@ -163,8 +163,9 @@ impl Client {
         }
     }
 
-    /// Returns a clone that calls `current` in the caller's task for each unary RPC, and sends the
-    /// `traceparent` and `tracestate` that it returns. They override [`Settings::traceparent`].
+    /// Returns a clone that calls `current` in the caller's task for each call, and sends the
+    /// `traceparent` and `tracestate` that it returns. They override [`Settings::traceparent`]. The loss
+    /// of a renewed lease is recorded below the `tracing` span in which it was granted.
     #[must_use]
     pub fn with_trace_context(
         &self,
@@ -178,13 +179,44 @@ impl Client {
 
     /// Returns a clone whose calls join the trace of an HTTP request.
     #[cfg(feature = "tower")]
-    pub(crate) fn with_traceparent(&self, header: Option<&http::HeaderValue>) -> Self {
-        // An oversized value would make the server refuse the call.
-        let header = header.filter(|header| header.len() <= 128);
+    pub(crate) fn in_trace_of(&self, headers: &http::HeaderMap) -> Self {
+        let request_trace = TRACE_HEADERS.map(|name| {
+            let values = headers
+                .get_all(name)
+                .iter()
+                .filter_map(|it| it.to_str().ok());
+            let most = if name == "tracestate" { usize::MAX } else { 1 };
+            trace_header(&Vec::from_iter(values.take(most)).join(","))
+        });
         Self {
-            traceparent: header.and_then(|header| header.to_str().ok()?.parse().ok()),
+            request_trace,
             ..self.clone()
         }
+    }
+
+    /// Returns a clone for background work, which belongs to no request.
+    pub(crate) fn without_trace(&self) -> Self {
+        Self {
+            request_trace: TraceHeaders::default(),
+            trace_context: None,
+            ..self.clone()
+        }
+    }
+
+    /// The trace context of a call that is made now, unless it is [`Settings::traceparent`].
+    pub(crate) fn trace_headers(&self) -> TraceHeaders {
+        let current = self.trace_context.as_ref().map(|current| current.0());
+        let current = TRACE_HEADERS.map(|name| trace_header(current.as_ref()?.get(name)?));
+        match current[0] {
+            Some(_) => current,
+            None => self.request_trace.clone(),
+        }
+    }
+
+    /// Set if the application traces its calls, and is in a span.
+    pub(crate) fn loss_trace(&self, fencing_token: i64) -> Option<LossTrace> {
+        self.trace_context.as_ref()?;
+        LossTrace::in_current_span(fencing_token)
     }
 
     /// Waits up to `timeout` for background releases, abandons and completions, and for the late

@@ -16,10 +16,21 @@ pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 type Value = MetadataValue<Ascii>;
 
+/// A `traceparent` and a `tracestate`.
+pub(crate) type TraceHeaders = [Option<Value>; 2];
+pub(crate) const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
+
+/// Trace headers come from the application's callers, and a huge one would fail the call.
+pub(crate) fn trace_header(value: &str) -> Option<Value> {
+    (1..=512)
+        .contains(&value.len())
+        .then(|| value.parse().ok())?
+}
+
 /// The headers added to every request.
 pub(crate) struct CallMetadata {
     authorization: Option<Authorization>,
-    traceparent: Option<Value>,
+    pub(crate) traceparent: Option<Value>,
 }
 
 enum Authorization {

@@ -241,6 +241,9 @@ impl From<proto::CallError> for Failure {
         if error.retry_after.is_some() {
             details.set_retry_info(Some(from_wire(error.retry_after)));
         }
+        for invalid in error.invalid_fields.into_iter().flat_map(|it| it.fields) {
+            details.add_bad_request_violation(invalid.field, invalid.description);
+        }
         let code = Code::from_i32(error.code);
         Self::from(Status::with_error_details(code, error.message, details))
     }

@@ -87,7 +87,7 @@ impl HeldLock {
     }
 
     fn start_renewing(&self, until: Instant, end_on_close: bool) -> RenewalHandle {
-        let (client, message) = (self.client.clone(), &self.message);
+        let (client, message) = (self.client.without_trace(), &self.message);
         let terms = LeaseTerms {
             lease: self.lease(),
             until,
@@ -109,6 +109,7 @@ impl HeldLock {
             let renewal = renewal.clone();
             async move { parse_renewal(client.rpc().renew_lock(renewal).await?) }
         })
+        .traced(self.client.loss_trace(self.granted.fencing_token))
     }
 
     pub(crate) fn lease(&self) -> Duration {

@@ -6,6 +6,7 @@ mod tests;
 use crate::failure::Failure;
 use crate::keep_alive::StreamLease;
 use crate::lease_events::{LeaseEvents, Loss, LossReason, Mailbox, Renewal};
+use crate::loss_trace::LossTrace;
 use crate::time::later;
 use std::fmt;
 use std::ops::ControlFlow;
@@ -108,6 +109,7 @@ pub(crate) struct RenewalHandle {
     fixed: Option<watch::Sender<LeaseState>>,
     pub(crate) stop: CancellationToken,
     stream_lease: Option<Arc<StreamLease>>,
+    trace: Option<Arc<LossTrace>>,
 }
 
 impl fmt::Debug for RenewalHandle {
@@ -120,6 +122,10 @@ impl fmt::Debug for RenewalHandle {
 
 impl Drop for RenewalHandle {
     fn drop(&mut self) {
+        // The holder may have found the loss on its clock, before any task has run.
+        if let Some(trace) = &self.trace {
+            trace.end(self.loss().as_ref());
+        }
         self.stop.cancel();
         if let Some(stream_lease) = &self.stream_lease {
             stream_lease.detach();
@@ -178,7 +184,19 @@ impl RenewalHandle {
             fixed: None,
             stop,
             stream_lease: None,
+            trace: None,
         }
+    }
+
+    /// Records a loss in the holder's trace, if there is one.
+    pub(crate) fn traced(mut self, trace: Option<LossTrace>) -> Self {
+        self.trace = trace.map(Arc::new);
+        if let Some(trace) = self.trace.clone() {
+            let lost = self.lost_owned();
+            let record = async move { trace.end(Some(&lost.await)) };
+            tokio::spawn(self.stop.clone().run_until_cancelled_owned(record));
+        }
+        self
     }
 
     /// Watches a lock's lease without renewing it.
@@ -198,6 +216,7 @@ impl RenewalHandle {
             fixed: Some(sender),
             stop,
             stream_lease: None,
+            trace: None,
         }
     }
 

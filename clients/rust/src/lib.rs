@@ -75,6 +75,7 @@ mod lease_events;
 mod limiter;
 mod lock;
 mod lock_group;
+mod loss_trace;
 #[cfg(feature = "tower")]
 pub mod middleware;
 mod pending_grant;

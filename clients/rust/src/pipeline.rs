@@ -5,7 +5,7 @@
 //! replaced when they break or drain. Calls on a broken stream are retried like unary RPCs on a
 //! broken connection.
 
-use crate::credential::CallMetadata;
+use crate::credential::{CallMetadata, TraceHeaders};
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
 use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
 use crate::internal::proto::pipeline_request::Call;
@@ -98,6 +98,7 @@ impl Pipeline {
         &self,
         timeout: Duration,
         call: Call,
+        [traceparent, tracestate]: TraceHeaders,
     ) -> Option<Result<Outcome, Status>> {
         if locked(&self.unary_until).is_some_and(|until| Instant::now() < until) {
             return None;
@@ -107,8 +108,13 @@ impl Pipeline {
             true => self.blocking_stream(),
             false => self.stream(),
         };
+        let traceparent = traceparent.as_ref().or(self.metadata.traceparent.as_ref());
+        let [traceparent, tracestate] =
+            [traceparent, tracestate.as_ref()].map(|it| Some(it?.to_str().ok()?.to_owned()));
         let request = PipelineRequest {
             request_id,
+            traceparent,
+            tracestate,
             timeout: Some(time::to_wire(timeout)),
             call: Some(call),
         };
@@ -238,8 +244,8 @@ impl Calls {
             }
             Outgoing::Cancel(request_id) => Some(PipelineRequest {
                 request_id,
-                timeout: None,
                 call: Some(Call::Cancel(CancelCall {})),
+                ..PipelineRequest::default()
             }),
         }
     }

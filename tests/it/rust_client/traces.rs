@@ -3,31 +3,55 @@
 use crate::support::collector::Collector;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
-use claimlock_client::Request;
+use claimlock_client::{Client, Lock, Request, Settings};
+use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator as _;
-use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
+use opentelemetry::trace::{Status, TraceContextExt as _, TracerProvider as _};
+use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::SdkTracerProvider;
+use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tracing::{Instrument as _, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::prelude::*;
 
+#[derive(Clone, Debug, Default)]
+struct Spans(Arc<Mutex<Vec<SpanData>>>);
+
+impl SpanExporter for Spans {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        self.0.lock().unwrap().extend(batch);
+        Ok(())
+    }
+}
+
 #[tokio::test]
-async fn calls_join_current_span() {
+async fn calls_and_losses_join_current_span() {
     let (redis, collector) = (RedisServer::start().await, Collector::start("grpc").await);
-    let server = Program::serve_with(&collector.variables(), &redis.url(), &[]).await;
+    let mut server = Program::serve_with(&collector.variables(), &redis.url(), &[]).await;
     server.wait_until_ready().await;
-    let tracer = SdkTracerProvider::builder().build().tracer("shop");
+    let own = Spans::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(own.clone());
+    let tracer = provider.build().tracer("shop");
     let layer = tracing_opentelemetry::layer().with_tracer(tracer);
     let _subscriber = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-    let client = super::connect(server.grpc).with_trace_context(|| {
-        let mut headers = HashMap::new();
-        TraceContextPropagator::new().inject_context(&Span::current().context(), &mut headers);
-        headers
+    let [unary, pipelined] = [false, true].map(|pipeline| {
+        let endpoint = format!("http://{}", server.grpc);
+        let settings = Settings {
+            endpoint,
+            pipeline,
+            ..Settings::default()
+        };
+        Client::new(settings).unwrap().with_trace_context(|| {
+            let mut headers = HashMap::new();
+            TraceContextPropagator::new().inject_context(&Span::current().context(), &mut headers);
+            headers
+        })
     });
     let mut attempts = Vec::new();
-    for outcome in ["claimed", "mismatch"] {
+    for (client, outcome) in [(&unary, "claimed"), (&pipelined, "mismatch")] {
         let span = tracing::info_span!("checkout");
         let caller = span.context().span().span_context().clone();
         let request = Request::new("k").operation(outcome);
@@ -36,4 +60,26 @@ async fn calls_join_current_span() {
         assert_eq!(call.trace_id(), caller.trace_id().to_string());
         assert_eq!(call.parent_id(), caller.span_id().to_string());
     }
+
+    // Of two locks, only the one that is held when the server stops is lost.
+    let span = tracing::info_span!("job");
+    let holder = span.context().span().span_context().span_id();
+    let request = Lock::new("r").lease(Duration::from_secs(2));
+    let acquire = || super::acquire(&unary, &request).instrument(span.clone());
+    acquire().await.release().await.unwrap().unwrap();
+    let held = acquire().await;
+    server.terminate().await;
+    held.lost().await;
+    drop(held);
+    let mut spans = own.0.lock().unwrap().clone();
+    spans.retain(|it| it.name == "lease lost");
+    let [lost] = spans.try_into().unwrap();
+    assert_eq!(
+        (lost.parent_span_id, lost.status),
+        (holder, Status::error(""))
+    );
+    assert!(
+        lost.attributes
+            .contains(&KeyValue::new("claimlock.loss_reason", "unconfirmed"))
+    );
 }

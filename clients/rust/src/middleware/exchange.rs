@@ -76,9 +76,7 @@ async fn decide(
     uploads::evict(layer, layer.max_response, Duration::ZERO);
     let buffer = Buffer::new(&layer.memory, layer.max_response)?;
 
-    let client = layer
-        .client
-        .with_traceparent(head.headers.get("traceparent"));
+    let client = layer.client.in_trace_of(&head.headers);
     let Some(attempt) = claim(layer, &client, head, &body, request).await? else {
         return Ok(Decision::Pass(body.into()));
     };

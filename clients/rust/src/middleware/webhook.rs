@@ -126,9 +126,7 @@ impl Webhook {
         request.message.scope = scope(head);
         // The URL of a webhook often holds a secret.
         request.message.operation = "webhook".to_owned();
-        let client = layer
-            .client
-            .with_traceparent(head.headers.get("traceparent"));
+        let client = layer.client.in_trace_of(&head.headers);
         let Some(attempt) = exchange::begin(layer, &client, &request).await? else {
             return Ok((None, body));
         };
