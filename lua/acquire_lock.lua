@@ -6,7 +6,8 @@
 --   ARGV[12] 'no' to be answered at once; 'join' to wait in turn; 'last' to be answered at once and wait no longer
 --   ARGV[13] the service that speaks for the waiter   ARGV[14] the ticket that it had; 0 for none
 --   ARGV[15] 1 if Redis was away a moment ago, as far as the service can tell
---   ARGV[16] present if 'acquired' should end with the ticket that an earlier call of the token left in the queue
+--   ARGV[16] 1 if 'acquired' should end with the ticket that an earlier call of the token left in the queue
+--   ARGV[17] the call's origin, if it is traced. Trailing arguments may be absent
 -- Returns after {now,
 --   'acquired', already_held, fence, lease_end, {held, ...}}: the token holds the lock
 --   'held', queue_length, changes_at, {holder, fence, mode, acquired_at, lease_end, ...}, {held, ...}}: others hold it, at most
@@ -16,15 +17,19 @@
 --   'other_mode'}: the token holds the lock, or waits for it, in another mode
 --   'late'}
 -- The list of {held, ...} says for how long each lease held the lock that was found to be over here.
+-- For a sampled call, 'queued' goes on with the number of waiters ahead. Any of the first three may then end with
+-- {origin, holder, fence, role, ...}: the holders that block a sampled call, and the expired ones that were removed.
 
 local token, nonce, lease, mode, max_holders = ARGV[4], ARGV[5], ARGV[7] * 1000, ARGV[8], tonumber(ARGV[9])
-local how, service = ARGV[12], ARGV[13]
+local how, service, origin = ARGV[12], ARGV[13], ARGV[17]
+local is_sampled = origin and #origin > 16
 
 local function acquired(h, already_held, held) return {now, 'acquired', already_held, h[FENCE], h[LEASE_END], held} end
 
 local function grant()
   local last = redis.call('HMGET', SPENT, LAST_FENCE, LAST_GRANT)
   local h = new_holder(last, ARGV[2], nonce, ARGV[6], ARGV[7], mode, max_holders, ARGV[10], ARGV[11])
+  h[ORIGIN] = origin
   put(token, h)
   if max_holders > 0 then redis.call('ZADD', LIMITS, max_holders, token) end
   redis.call('HSET', SPENT, LAST_FENCE, text(h[FENCE]), LAST_GRANT, text(h[ACQUIRED_AT]))
@@ -56,7 +61,7 @@ end
 drop_silent(ARGV[15] == '1')
 local w = waiter_of(token)
 if w and w[WANTED_MODE] ~= mode then return {now, 'other_mode'} end
-local cleared, held = clear_ended()
+local cleared, held, traced = clear_ended(is_sampled)
 local first = head()
 
 -- While others wait nobody goes past them. The later call of a token has its place: the earlier one gets nothing any more.
@@ -90,6 +95,11 @@ if lost_its_place or not (is_in_turn and is_free_for(mode, max_holders)) then
   tell_ended()
   local answer = {now, ticket and 'queued' or 'held', waiting(), changes, live_holders(10), held}
   if ticket then answer[7], answer[8] = ticket, is_first and 1 or 0 end
+  if is_sampled then
+    if ticket then answer[9] = redis.call('ZCOUNT', QUEUE, '-inf', '(' .. text(ticket)) end
+    add_blocking(traced, 10)
+  end
+  if traced[1] then answer[#answer + 1] = traced end
   return answer
 end
 
@@ -100,7 +110,8 @@ if nobody_counts and cleared < CLEARED_AT_ONCE and redis.call('EXISTS', HOLDERS)
 end
 h = grant()
 local reply = acquired(h, 0, held)
-if w and ARGV[16] then reply[7] = tonumber(redis.call('ZSCORE', QUEUE, token)) end
+if w and tonumber(ARGV[16]) == 1 then reply[7] = tonumber(redis.call('ZSCORE', QUEUE, token)) end
+if traced[1] then reply[#reply + 1] = traced end
 if w or first then leave_queue(token) end
 if w and w[CALL] ~= nonce then tell_service(w[SERVICE], 'taken', KEYS[2], token, w[CALL]) end
 find_ended()

@@ -7,12 +7,13 @@
 --   ARGV[14] the service in which the call waits for a claim in flight to end, which is told then; '' where it does not wait
 --   ARGV[15...] what else the fingerprint may be stored as
 -- Returns after {now,
---   'claimed', already_held, fence, attempt, lease_end, taken_over, checkpoint, expires_at, retention}: the token holds the key
---   'in_flight', lease_end, attempt, claimed_at, holder}: another token does
+--   'claimed', already_held, fence, attempt, lease_end, taken_over, checkpoint, expires_at, retention, ...}: the token holds the key.
+--     A takeover ends with the previous origin and holder, and 1 unless that holder had abandoned the claim
+--   'in_flight', lease_end, attempt, claimed_at, holder, origin}: another token does
 --   'replay', has_response, response, completed_at, expires_at, attempt, origin}: the work is done
 --   'response_lost'}: it is done, and its response is gone before its time
---   'mismatch', operation, fingerprint, origin}: the key was used for another request
---   'uncertain', since, attempt, checkpoint, holder}: a holder fell silent under MARK_UNCERTAIN
+--   'mismatch', operation, fingerprint, origin, holder}: the key was used for another request
+--   'uncertain', since, attempt, checkpoint, holder, origin}: a holder fell silent under MARK_UNCERTAIN
 --   'lost', reason}: the token is spent: RELEASED, TAKEN_OVER, FORCED, COMPLETED
 --   'late'}
 -- An origin is the call that made a grant: the sixteen bytes of its trace id and the eight of its span id, as far as it has
@@ -76,7 +77,7 @@ local function make_stricter_before()
 end
 
 if state ~= NONE and r[FINGERPRINT] ~= '' and r[FINGERPRINT] ~= fingerprint and not is_one_of(r[FINGERPRINT], 15) then
-  return {now, 'mismatch', r[OPERATION], r[FINGERPRINT], r[ORIGIN]}
+  return {now, 'mismatch', r[OPERATION], r[FINGERPRINT], r[ORIGIN], r[HOLDER]}
 end
 
 local reason = spent(r, token)
@@ -106,9 +107,9 @@ if state == IN_FLIGHT or state == GIVEN_UP then
     answer = {now, 'lost', 'RELEASED'}
   elseif now < r[LEASE_END] then
     watched = service ~= '' and watch(r, service)
-    answer = {now, 'in_flight', r[LEASE_END], r[ATTEMPT], r[CLAIMED_AT], r[HOLDER]}
+    answer = {now, 'in_flight', r[LEASE_END], r[ATTEMPT], r[CLAIMED_AT], r[HOLDER], r[ORIGIN]}
   elseif r[POLICY] == MARK_UNCERTAIN then
-    answer = {now, 'uncertain', r[LEASE_END], r[ATTEMPT], r[CHECKPOINT], r[HOLDER]}
+    answer = {now, 'uncertain', r[LEASE_END], r[ATTEMPT], r[CHECKPOINT], r[HOLDER], r[ORIGIN]}
     -- An older server may have granted it.
     update_index(r)
   end
@@ -165,4 +166,8 @@ else
 end
 
 extend(r, lease, max_retention)
-return claimed(false)
+local reply = claimed(false)
+if state == IN_FLIGHT or state == GIVEN_UP then
+  reply[11], reply[12], reply[13] = before[ORIGIN], before[HOLDER], state == IN_FLIGHT and 1 or 0
+end
+return reply

@@ -7,15 +7,16 @@
 --   ARGV[5] cursor: '0' at first, then what the last call returned
 --   ARGV[6] those that were granted a higher fencing token stay: '0' at first, then what the last call returned
 -- Returns after {now,
---   'released', cursor, newest, how many were live, {holder, fence, mode, acquired_at, lease_end, ...}, {held, ...}}: all that
---     ended, also those that only counted; cursor '0' at the end; for how long each lease held the lock that ended here
+--   'released', cursor, newest, how many were live, {holder, fence, mode, acquired_at, lease_end, ...}, {held, ...}, ...}: all that
+--     ended, also those that only counted; cursor '0' at the end; for how long each lease held the lock that ended here. May end with
+--     {origin, holder, fence, role, ...}: those of them that have an origin
 --   'late'}
 
 local AT_ONCE = 500
 
 local wanted, newest = tonumber(ARGV[4]), tonumber(ARGV[6])
 if newest == 0 then newest = tonumber(redis.call('HGET', SPENT, LAST_FENCE) or 2^53 - 1) end
-local cleared, held = clear_ended()
+local cleared, held, traced = clear_ended()
 local step = redis.call('HSCAN', HOLDERS, ARGV[5], 'COUNT', AT_ONCE)
 local cursor, entries = step[1], step[2]
 local live, ended, forced = 0, {}, {}
@@ -29,6 +30,7 @@ for i = 1, #entries, 2 do
     if h[RELEASED] == 0 then
       forced[#forced + 1] = {token, h[FENCE]}
       held[#held + 1] = held_for(h)
+      if h[ORIGIN] then add_traced(traced, h, now < h[LEASE_END] and 'FORCED' or 'EXPIRED') end
       tell_lost(h[OWNER] or '', KEYS[2], token, 'FORCED')
     end
   end
@@ -39,4 +41,4 @@ for i = 1, math.min(#forced, SPENT_GRANTED) do spend(forced[i][1], 'F', now + me
 tell_ended()
 if #ended > 0 then wake_next() end
 if #ended > 0 or cleared > 0 then keep() end
-return {now, 'released', cursor, newest, live, ended, held}
+return {now, 'released', cursor, newest, live, ended, held, traced[1] and traced or nil}

@@ -6,11 +6,11 @@
 --   ARGV[7] the ledger's epoch as far as the service knows it    ARGV[8] the ledger's ID
 --   ARGV[9...] fingerprint, and what else it may be stored as
 -- Returns after {now,
---   'in_flight', lease_end, attempt, claimed_at, holder, version}: another token holds the key. Where version is not 0 that was
+--   'in_flight', lease_end, attempt, claimed_at, holder, origin, version}: another token holds the key. Where version is not 0 that was
 --     said a while ago, and is no longer so if the ledger has a later one
 --   'replay', has_response, response, completed_at, expires_at, attempt, origin}: the work is done
 --     claimed_at and completed_at are on the ledger's clock
---   'ask'}: the ledger has to say
+--   'ask', ...}: the ledger has to say. Ends with attempt, origin and holder if the cached lease has expired
 --   'unledgered'}: so it has, but has not heard yet of what Redis knows
 --   'late'}
 
@@ -38,10 +38,12 @@ if state == COMPLETED then
   return {now, 'replay', response and 1 or 0, response or '', r[ENDED_AT] + r[AHEAD], r[EXPIRES_AT], r[ATTEMPT], r[ORIGIN]}
 end
 
+if state == IN_FLIGHT and now >= r[LEASE_END] then return {now, 'ask', r[ATTEMPT], r[ORIGIN], r[HOLDER]} end
+
 -- A stricter policy than there was has to be remembered, and so in the ledger.
 local is_stricter = policy > r[POLICY] or (policy == MARK_UNCERTAIN and r[BEFORE] ~= '')
-if state ~= IN_FLIGHT or now >= r[LEASE_END] or r[TOKEN] == token or spent(r, token) or is_stricter then return {now, 'ask'} end
+if state ~= IN_FLIGHT or r[TOKEN] == token or spent(r, token) or is_stricter then return {now, 'ask'} end
 
 -- Where Redis takes no write its services look by themselves.
 if service ~= '' and watch(r, service) then pcall(save, r) end
-return {now, 'in_flight', r[LEASE_END], r[ATTEMPT], r[CLAIMED_AT] + r[AHEAD], r[HOLDER], may_have_ended(r) and r[VERSION] or 0}
+return {now, 'in_flight', r[LEASE_END], r[ATTEMPT], r[CLAIMED_AT] + r[AHEAD], r[HOLDER], r[ORIGIN], may_have_ended(r) and r[VERSION] or 0}

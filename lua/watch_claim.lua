@@ -4,11 +4,11 @@
 --   KEYS[1] record, KEYS[2] response
 --   ARGV[4] service
 -- Returns after {now,
---   'in_flight', lease_end}: and the service is told if it ends before that
+--   'in_flight', lease_end, origin, holder}: and the service is told if it ends before that
 --   'ended'}: whoever claims the key may get another answer than in_flight
 --   'late'}
 
 local r, state = load()
 if state ~= IN_FLIGHT or now >= r[LEASE_END] or is_to_come(r) or may_have_ended(r) then return {now, 'ended'} end
 if watch(r, ARGV[4]) then save(r) end
-return {now, 'in_flight', r[LEASE_END]}
+return {now, 'in_flight', r[LEASE_END], r[ORIGIN], r[HOLDER]}

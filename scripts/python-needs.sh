@@ -5,10 +5,9 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../clients/python"
 
 installed=.venv/.installed
-if [[ ! -e $installed || pyproject.toml -nt $installed || ../../scripts/python-needs.sh -nt $installed ]]; then
+if [[ ! -e $installed || pyproject.toml -nt $installed ]]; then
     python3 -m venv .venv
     .venv/bin/python -m pip install --quiet --upgrade pip
-    .venv/bin/python -m pip install --quiet --editable . --group dev \
-        opentelemetry-{distro,instrumentation-grpc,instrumentation-threading}==0.66b2
+    .venv/bin/python -m pip install --quiet --editable . --group dev
     touch "$installed"
 fi

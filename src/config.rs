@@ -49,6 +49,7 @@ use crate::domain::quota::Quotas;
 use crate::tls::TlsFiles;
 pub(crate) use cgroup::oom_kills;
 pub use client::ClientSettings;
+pub(crate) use environment::traces;
 pub use environment::{CLIENT_VARIABLES, PREFIX, Traces, Warning};
 use file::ConfigFile;
 pub(crate) use file::{CONFIG_DIR, expand_config_dir};

@@ -5,13 +5,13 @@
 //! ```text
 //! main → cli → app → rpc → coordinator → store, ledger → domain
 //!         │      └→ config, telemetry
-//!         └→ gateway → config, metrics, tls
+//!         └→ gateway → config, metrics, trace, tls
 //!
 //! rpc → access → domain
 //! rpc, coordinator, store, ledger → metrics, trace → domain
 //! coordinator, store → admission → domain
 //! cli, config, store, ledger → endpoint
-//! config → trace
+//! config, metrics → trace
 //! cli, app → application → ledger, metrics
 //! cli, rpc → json_bytes
 //! cli, config, rpc, access, store, ledger, trace → tls

@@ -49,6 +49,15 @@ impl Telemetry {
 ///
 /// Fails if logging is already initialized or the trace exporter cannot be set up.
 pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetry, Error> {
+    start_as("claimlock", settings, traces)
+}
+
+/// Like [`start`], with another default for the service name in traces.
+pub(crate) fn start_as(
+    service: &'static str,
+    settings: &LogSettings,
+    traces: Option<&Traces>,
+) -> Result<Telemetry, Error> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let ansi = io::stderr().is_terminal() && !no_color;
     let exporter = traces.map(|traces| {
@@ -64,7 +73,7 @@ pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetr
         };
         // The global logger needs the exporter, so its startup warnings go to a temporary one.
         tracing::subscriber::with_default(subscriber(settings, None, ansi, LogWriter), || {
-            TraceExporter::start(&collector, env!("CARGO_PKG_VERSION"))
+            TraceExporter::start_as(service, &collector, env!("CARGO_PKG_VERSION"))
         })
     });
     let exporter = exporter.transpose()?;

@@ -2,24 +2,34 @@
 //! is the only module that uses OpenTelemetry.
 
 mod context;
+mod drops;
 mod export;
+mod holders;
+mod http;
 mod leases;
 mod settings;
 mod span;
 mod tls;
 
+pub(crate) use context::tracestate;
 pub use context::{Origin, TraceId};
+pub(crate) use drops::dropped_spans;
 pub use export::{Collector, ExportError, Protocol, SPANS, TraceExporter};
-pub(crate) use leases::{forget_grant, lease_lost, note_grant};
+pub(crate) use holders::Holder;
+pub(crate) use http::HttpSpan;
+pub(crate) use leases::{forget_grant, lease_ended, lease_lost, note_grant};
 pub(crate) use settings::TraceSettings;
 pub use span::{Database, DbSpan, RequestInfo, System};
-pub(crate) use span::{Identifiers, record_identifiers};
+pub(crate) use span::{Identifiers, Loss, record_identifiers};
 
 use crate::domain::name::Tenant;
-use context::SpanIds;
+use context::{SpanId, SpanIds};
 use futures_util::future::Either;
+use holders::Conflicts;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Instant;
 use tracing::Span;
 
 /// The log target for rejected requests. Clients control the volume of these lines, so they have a
@@ -47,21 +57,92 @@ struct Inner {
     /// A listing reads each key separately, so its store calls get no spans.
     is_listing: bool,
     notes: Notes,
+    /// Boxed, so that other calls stay small.
+    extra: Option<Box<Extra>>,
+}
+
+#[derive(Debug, Default)]
+struct Extra {
+    /// Of a sampled call.
+    conflicts: Mutex<Conflicts>,
+    /// Of a Pipeline stream, for the spans of its calls: the server's host and port, and the peer.
+    server: Option<(String, Option<u16>)>,
+    peer: Option<SocketAddr>,
+    /// Of a background read: the calls that it is made for.
+    waiters: Vec<Call>,
 }
 
 impl Call {
     /// Creates the context for an incoming request.
     pub fn begin(request: RequestInfo<'_>) -> Self {
+        Self::with_fallback(request, None)
+    }
+
+    /// `stream` gives the trace ID to a call that has neither a span nor a `traceparent`.
+    fn with_fallback(request: RequestInfo<'_>, stream: Option<SpanIds>) -> Self {
         let caller = request.traceparent.and_then(SpanIds::parse);
-        let credential = request.credential.cloned();
         let (span, own) = span::server_span(request, caller);
+        let extra = (own.is_some() || request.method.ends_with("/Pipeline")).then(|| Extra {
+            server: request.server.map(|(host, port)| (host.to_owned(), port)),
+            peer: request.peer,
+            ..Extra::default()
+        });
         Self(Arc::new(Inner {
             span,
             own,
-            caller,
-            credential,
+            caller: caller.or(stream),
+            credential: request.credential.cloned(),
             is_listing: span::is_listing(request.method),
             notes: Notes::default(),
+            extra: extra.map(Box::new),
+        }))
+    }
+
+    /// Creates the context for a call on this Pipeline stream, with the span of its unary RPC.
+    pub(crate) fn pipelined(
+        &self,
+        method: &str,
+        traceparent: Option<&str>,
+        tracestate: Option<&str>,
+    ) -> Self {
+        let extra = self.0.extra.as_deref();
+        let server = extra.and_then(|extra| extra.server.as_ref());
+        let request = RequestInfo {
+            method,
+            traceparent,
+            tracestate,
+            server: server.map(|(host, port)| (host.as_str(), *port)),
+            peer: extra.and_then(|extra| extra.peer),
+            credential: self.0.credential.as_ref(),
+        };
+        Self::with_fallback(request, self.ids())
+    }
+
+    /// Creates the context for a background read, so that the holders which it finds are recorded
+    /// on these calls. `None` if there are none.
+    pub(crate) fn for_waiters(waiters: Vec<Self>) -> Option<Self> {
+        (!waiters.is_empty()).then(|| {
+            let extra = Extra {
+                waiters,
+                ..Extra::default()
+            };
+            Self::without_span(None, None, Some(Box::new(extra)))
+        })
+    }
+
+    fn without_span(
+        caller: Option<SpanIds>,
+        credential: Option<Arc<str>>,
+        extra: Option<Box<Extra>>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            span: Span::none(),
+            own: None,
+            caller,
+            credential,
+            is_listing: false,
+            notes: Notes::default(),
+            extra,
         }))
     }
 
@@ -83,19 +164,27 @@ impl Call {
     /// Creates the context for one request within a stream. It shares the stream's trace, has its
     /// own notes and creates no spans.
     pub fn part(&self) -> Self {
-        Self(Arc::new(Inner {
-            span: Span::none(),
-            own: None,
-            caller: self.0.own.or(self.0.caller),
-            credential: self.0.credential.clone(),
-            is_listing: false,
-            notes: Notes::default(),
-        }))
+        Self::without_span(self.ids(), self.0.credential.clone(), None)
+    }
+
+    /// Returns the context of the current task, if its span is exported.
+    pub(crate) fn sampled() -> Option<Self> {
+        if_sampled(|call, _| call.clone())
+    }
+
+    /// The call's own span, or else its caller's.
+    fn ids(&self) -> Option<SpanIds> {
+        self.0.own.or(self.0.caller)
     }
 
     /// The ID of the trace that the call belongs to.
     pub fn trace_id(&self) -> Option<TraceId> {
-        self.0.own.or(self.0.caller).map(|ids| ids.trace)
+        self.ids().map(|ids| ids.trace)
+    }
+
+    /// The ID of the call's span or, without one, of its caller's, as a log field.
+    pub(crate) fn span_id(&self) -> Option<tracing::field::DisplayValue<SpanId>> {
+        Some(tracing::field::display(SpanId(self.ids()?.span)))
     }
 
     /// The name of the client's credential, if authenticated.
@@ -106,7 +195,15 @@ impl Call {
     /// Records the status code on the span. `failed` marks it as a server error.
     pub fn record_status(&self, code: &'static str, failed: bool) {
         if self.is_sampled() {
-            span::record_status(&self.0.span, code, failed);
+            let reason = self.notes().reason().filter(|_| code != "OK");
+            span::record_status(&self.0.span, code, reason, failed);
+            self.conflicts(|conflicts| std::mem::take(conflicts).record(&self.0.span, self.0.own));
+        }
+    }
+
+    fn conflicts(&self, change: impl FnOnce(&mut Conflicts)) {
+        if let Some(extra) = self.0.extra.as_ref().filter(|_| self.is_sampled()) {
+            change(&mut extra.conflicts.lock().expect("mutex poisoned"));
         }
     }
 
@@ -156,57 +253,73 @@ impl Notes {
     }
 }
 
+/// Calls `record` with the current call and the IDs of its span, if that is exported.
+fn if_sampled<T>(record: impl FnOnce(&Call, SpanIds) -> T) -> Option<T> {
+    let result = CURRENT.try_with(|call| Some(record(call, call.0.own.filter(|own| own.sampled)?)));
+    result.ok().flatten()
+}
+
 /// Records the outcome on the current call's span.
 pub fn note_outcome(outcome: &'static str) {
-    if let Some(call) = Call::current().filter(Call::is_sampled) {
-        span::outcome(&call.0.span, outcome);
-    }
+    if_sampled(|call, _| span::outcome(&call.0.span, outcome));
+}
+
+/// Records why the current call's token no longer holds its lease.
+pub(crate) fn note_loss_reason(reason: &'static str) {
+    if_sampled(|call, _| span::loss_reason(&call.0.span, reason));
 }
 
 /// Records the tenant on the current call's span. It is empty for the default tenant.
 pub(crate) fn note_tenant(tenant: &str) {
-    // The request has not been validated yet.
-    if let Some(call) = Call::current().filter(Call::is_sampled)
-        && let Ok(tenant) = Tenant::or_default(tenant.to_owned())
-    {
-        span::tenant(&call.0.span, tenant.as_str());
-    }
+    if_sampled(|call, _| {
+        // The request has not been validated yet.
+        if let Ok(tenant) = Tenant::or_default(tenant.to_owned()) {
+            span::tenant(&call.0.span, tenant.as_str());
+        }
+    });
 }
 
 /// Records the claim or lock on the current call's span, if [`record_identifiers`] allows that.
 pub(crate) fn note_identifiers(names: Identifiers<'_>) {
-    if span::has_identifiers()
-        && let Some(call) = Call::current().filter(Call::is_sampled)
-    {
-        span::identifiers(&call.0.span, names);
+    if span::has_identifiers() {
+        if_sampled(|call, _| span::identifiers(&call.0.span, names));
     }
 }
 
-/// Returns the current call's trace context in the form stored with a claim.
+/// Records that the current call has waited since then, behind so many others. The first call wins.
+pub(crate) fn note_wait(since: Instant, ahead: u32) {
+    if_sampled(|call, _| call.conflicts(|conflicts| conflicts.begin_wait(since, ahead)));
+}
+
+/// Records the holders that now block the current call, or that it has replaced or replayed.
+pub(crate) fn note_holders(holders: &[Holder]) {
+    let _ = CURRENT.try_with(|call| {
+        let waiters = call.0.extra.iter().flat_map(|extra| &extra.waiters);
+        for call in waiters.chain([call]) {
+            call.conflicts(|conflicts| conflicts.observe(holders));
+        }
+    });
+}
+
+/// Returns the current call's trace context in the form stored with a grant.
 pub fn current_origin() -> Origin {
-    let Some(call) = Call::current() else {
-        return Origin::default();
-    };
-    match call.0.own {
-        Some(own) if own.sampled => Origin::from_span(own),
-        _ => call
-            .trace_id()
-            .map_or_else(Origin::default, Origin::from_trace),
-    }
+    let origin = CURRENT.try_with(|call| match call.0.own {
+        Some(own) if own.sampled => Some(Origin::from_span(own)),
+        _ => call.trace_id().map(Origin::from_trace),
+    });
+    origin.ok().flatten().unwrap_or_default()
 }
 
 /// Links the current call's span to the span stored with a claim.
 pub fn link(origin: &Origin) {
-    if let Some(call) = Call::current().filter(Call::is_sampled)
-        && let Some(to) = origin.span()
-    {
-        span::link(&call.0.span, to);
+    if let Some(to) = origin.span() {
+        if_sampled(|call, _| span::link(&call.0.span, to));
     }
 }
 
 /// Starts a child span of the current call for a Redis script or PostgreSQL statement.
 pub fn db_span(database: &Database, script: &'static str) -> DbSpan {
-    match Call::current().filter(|call| call.is_sampled() && !call.0.is_listing) {
+    match Call::sampled().filter(|call| !call.0.is_listing) {
         Some(call) => DbSpan::child_of(&call.0.span, database, script),
         None => DbSpan::disabled(),
     }
@@ -254,6 +367,11 @@ pub(crate) fn in_call<F: Future>(call: Option<Call>, future: F) -> impl Future<O
 /// The current call's trace ID, as a log field.
 pub fn current_id() -> Option<tracing::field::DisplayValue<TraceId>> {
     Some(tracing::field::display(Call::current()?.trace_id()?))
+}
+
+/// [`Call::span_id`] of the current call.
+pub(crate) fn current_span_id() -> Option<tracing::field::DisplayValue<SpanId>> {
+    Call::current()?.span_id()
 }
 
 pub use crate::compat::aliases::trace::*;

@@ -2,7 +2,7 @@
 -- joins the queue.
 
 local offset, not_after, highest_seen, memory, token, nonce, holder,
-  lease, mode, max_holders, hold_at_least, lock_delay, how, instance, ticket = ...
+  lease, mode, max_holders, hold_at_least, lock_delay, how, instance, ticket, _, _, origin = ...
 if now > tonumber(not_after) then return end
 if mode ~= EXCLUSIVE or max_holders ~= '0' then return end
 local holders, ends, limits, spent, live, queue, waiters, deadlines = unpack(KEYS, offset + 1, offset + 8)
@@ -24,6 +24,8 @@ if call('EXISTS', holders, ends, limits, live, queue, waiters, deadlines) > 0 th
   local is_held = call('EXISTS', holders, ends, live) > 0
 
   if not entries[1] and ticket == '0' and (is_held or front[1]) then
+    -- The general path lists the holders for a sampled call.
+    if origin and #origin > 16 then return end
     local changes_at, listed, blocks_until = now + HANDOVER_RETRY, {}, now
     if is_held then
       local tokens = call('ZRANGE', ends, '0', '1')
@@ -48,6 +50,7 @@ if call('EXISTS', holders, ends, limits, live, queue, waiters, deadlines) > 0 th
 end
 
 local h = new_holder(last, highest_seen, nonce, holder, lease, mode, 0, hold_at_least, lock_delay)
+h[ORIGIN] = origin
 call('HSET', spent, LAST_FENCE, text(h[FENCE]), LAST_GRANT, text(h[ACQUIRED_AT]))
 local blocks_until = math.max(h[HOLD_UNTIL], h[LEASE_END] + h[DELAY])
 save_exclusive(offset, token, h, h[LEASE_END], blocks_until, memory)

@@ -140,10 +140,26 @@ end
 -- How long a holder that nobody released has held the lock.
 local function held_for(h) return math.max(0, math.min(now, h[LEASE_END]) - h[ACQUIRED_AT]) end
 
+-- Adds a holder to a list for tracing (src/store/lock_traces.rs). `role` is BLOCKS, FORCED, LOST if its lease expired
+-- although a stream had renewed it, or else EXPIRED.
+local function add_traced(list, h, role)
+  local last = #list
+  list[last + 1], list[last + 2], list[last + 3], list[last + 4] = h[ORIGIN] or '', h[HOLDER], h[FENCE], role
+end
+
+-- Adds up to `most` holders that block others, including those whose lease has ended.
+local function add_blocking(list, most)
+  for _, token in ipairs(redis.call('ZREVRANGEBYSCORE', ENDS, '+inf', '(' .. text(now), 'LIMIT', 0, most)) do
+    local h = holder_of(token)
+    if h then add_traced(list, h, 'BLOCKS') end
+  end
+  return list
+end
+
 -- Clears away holders that no longer count, and remembers those whose lease ended. Returns how many they were, and for how
--- long those held the lock.
-local function clear_ended()
-  local held = {}
+-- long those held the lock, and a list for tracing: those that have an origin, or all if `is_sampled`.
+local function clear_ended(is_sampled)
+  local held, traced = {}, {}
   local ended = redis.call('ZRANGEBYSCORE', ENDS, '-inf', text(now), 'LIMIT', '0', CLEARED_AT_ONCE)
   for _, token in ipairs(ended) do
     local h = holder_of(token)
@@ -151,10 +167,11 @@ local function clear_ended()
     if h and h[RELEASED] == 0 then
       held[#held + 1] = held_for(h)
       tell_later(token, h)
+      if h[ORIGIN] or is_sampled then add_traced(traced, h, h[OWNED_AT] > 0 and 'LOST' or 'EXPIRED') end
       if now < h[LEASE_END] + memory then spend(token, 'L', h[LEASE_END] + memory, h[LEASE_END]) end
     end
   end
-  return #ended, held
+  return #ended, held, traced
 end
 
 -- Finds those whose lease ended and who count on. Each is looked at once, since no cost may grow with their number.

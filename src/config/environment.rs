@@ -55,7 +55,7 @@ pub struct Traces {
 }
 
 /// Reads the trace export settings, and warns about invalid ones.
-pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Traces>, Vec<Warning>) {
+pub(crate) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Traces>, Vec<Warning>) {
     let settings = TraceSettings::read(&variable);
     let traces = settings.is_enabled.then(|| Traces {
         grpc: settings.grpc,

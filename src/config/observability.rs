@@ -40,7 +40,7 @@ const LOG_LEVEL: Setting = Setting::new(
 
 pub(super) const TRACE_IDENTIFIERS: Setting = Setting::switch(
     "trace-identifiers",
-    "Add each claim's key and scope, and each lock's resource, to its exported spans. They may be \
+    "Add keys, scopes, lock resources and holders' names to the exported spans. They may be \
      personal data",
 );
 

@@ -12,7 +12,8 @@ use crate::domain::name::{ClaimId, LockId};
 use crate::domain::page::Page;
 use crate::domain::uncertain::{Action, Change, Condition, Inspected};
 use crate::store::LockStore;
-use crate::trace;
+use crate::trace::{self, TraceId};
+use std::collections::HashMap;
 use std::time::Instant;
 
 /// The operator's identity, as reported by the transport.
@@ -65,6 +66,7 @@ impl Coordinator {
                 key = id.key.as_str(),
                 fencing_token = claim.info.fencing_token,
                 trace_id = trace::current_id(),
+                span_id = trace::current_span_id(),
                 "an operator read a checkpoint"
             );
         }
@@ -105,6 +107,23 @@ impl Coordinator {
     /// Returns the lock, unless it is free.
     pub async fn get_lock(&self, id: LockId, limit: Instant) -> Result<Option<LockInfo>, Failure> {
         self.locks.get_lock(&id, limit).await
+    }
+
+    /// Like [`Self::get_lock`], with the holders' trace IDs by fencing token.
+    pub(crate) async fn get_traced_lock(
+        &self,
+        id: LockId,
+        limit: Instant,
+    ) -> Result<Option<(LockInfo, HashMap<i64, TraceId>)>, Failure> {
+        // The most that `get_lock` lists.
+        const HOLDERS: u32 = 1000;
+        let (lock, holders) = tokio::try_join!(
+            self.locks.get_lock(&id, limit),
+            self.locks.traced_holders(&id, HOLDERS, limit),
+        )?;
+        let traces = holders.into_iter();
+        let traces = traces.filter_map(|(token, it)| Some((token, it.origin.trace_id()?)));
+        Ok(lock.map(|lock| (lock, traces.collect())))
     }
 
     /// Returns the front of a lock's queue.
@@ -192,6 +211,7 @@ async fn resolve_claim(
         before = outcome.map(|resolved| audit::claim(resolved.before.as_ref())),
         after = outcome.map(|resolved| audit::claim(resolved.after.as_ref())),
         trace_id = trace::current_id(),
+        span_id = trace::current_span_id(),
         "{message}"
     );
     result
@@ -228,6 +248,7 @@ async fn force_release_lock(
         before = outcome.map(|released| audit::holders(&released.ended)),
         after = outcome.map(|released| format!("released_holders={}", released.released_holders)),
         trace_id = trace::current_id(),
+        span_id = trace::current_span_id(),
         "{message}"
     );
     result

@@ -10,6 +10,7 @@ use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
 use crate::domain::token::ClaimToken;
 use crate::metrics::{GaugeGuard, Metrics};
+use crate::trace::{self, Call};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -53,15 +54,16 @@ impl ClaimWaits {
     pub(super) fn enter(&self, id: &ClaimId, token: &ClaimToken) -> WaitHandle {
         let waiter = Arc::new(Waiter {
             token: token.clone(),
+            call: Call::sampled(),
             is_woken: AtomicBool::new(false),
             notify: Notify::new(),
         });
         let mut keys = self.keys();
-        let number = keys
-            .entry(id.clone())
-            .or_insert_with(KeyWaiters::new)
-            .enter(waiter.clone());
+        let key = keys.entry(id.clone()).or_insert_with(KeyWaiters::new);
+        let ahead = u32::try_from(key.waiters.len()).unwrap_or(u32::MAX);
+        let number = key.enter(waiter.clone());
         WaitHandle {
+            ahead,
             waits: self.clone(),
             id: id.clone(),
             number,
@@ -121,7 +123,11 @@ impl ClaimWaits {
             .await
             .expect("semaphore is never closed");
         let limit = Instant::now() + self.0.claims.timeout();
-        match self.0.claims.watch_claim(id, limit).await {
+        let sampled = self.with(id, |key| {
+            let calls = key.waiters.values().filter_map(|it| it.call.clone());
+            Call::for_waiters(calls.collect())
+        });
+        match trace::in_call(sampled.flatten(), self.0.claims.watch_claim(id, limit)).await {
             Ok(Some(lease_left)) => drop(self.with(id, |key| key.found_in_flight(lease_left))),
             Ok(None) => drop(self.with(id, KeyWaiters::found_ended)),
             Err(failure) => {
@@ -159,6 +165,8 @@ struct KeyWaiters {
 #[derive(Debug)]
 struct Waiter {
     token: ClaimToken,
+    /// Set if the request is sampled.
+    call: Option<Call>,
     is_woken: AtomicBool,
     notify: Notify,
 }
@@ -315,6 +323,8 @@ fn next_poll() -> Instant {
 /// if it was the leader, hands over to the next waiter.
 #[derive(Debug)]
 pub(super) struct WaitHandle {
+    /// How many requests on this instance were already waiting for the key.
+    pub(super) ahead: u32,
     waits: ClaimWaits,
     id: ClaimId,
     number: u64,
@@ -411,6 +421,7 @@ mod tests {
         let waiters = ["a", "b", "c"].map(|name| {
             let token = format!("token-of-a-test-{name}");
             Arc::new(Waiter {
+                call: None,
                 token: ClaimToken::parse(token).expect("a token"),
                 is_woken: AtomicBool::new(false),
                 notify: Notify::new(),

@@ -13,7 +13,7 @@ use crate::domain::failure::{Cause, Failure, Tier};
 use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::token::{ClaimToken, Nonce};
-use crate::trace::{self, Origin};
+use crate::trace::{self, Holder};
 use futures_util::future::BoxFuture;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -94,12 +94,12 @@ impl Coordinator {
             })
             .await;
         report.end(result.as_ref().map(|(outcome, _)| outcome));
-        if let Ok((ClaimOutcome::Claimed(_), _)) = &result {
+        if let Ok((ClaimOutcome::Claimed(claimed), _)) = &result {
             self.holders.insert(name);
-            trace::note_grant((&claim.id, &claim.token));
+            trace::note_grant((&claim.id, &claim.token), claimed.fencing_token);
         }
         if let Ok((ClaimOutcome::Replay(replay), _)) = &result {
-            trace::link(&Origin::of_bytes(replay.origin.clone()));
+            trace::note_holders(&[Holder::new(replay.origin.clone(), String::new())]);
         }
         result
     }
@@ -123,7 +123,7 @@ impl Coordinator {
         } else {
             self.claims.renew_claim(&renewal, None, limit).await
         };
-        report.end(result.as_ref());
+        report.end_for((&renewal.id, &renewal.token), result.as_ref());
         result
     }
 
@@ -139,7 +139,6 @@ impl Coordinator {
             "complete",
             Subject::Claim(&completion.id),
         );
-        trace::forget_grant((&completion.id, &completion.token));
         let refuses = self.refuses_after_loss;
         let result = if self.claims.tiers().is_some() {
             let (claims, completion) = (self.claims.clone(), completion.clone());
@@ -149,8 +148,9 @@ impl Coordinator {
         } else {
             check_and_complete(&self.claims, &completion, refuses, limit).await
         };
-        report.end(result.as_ref());
+        report.end_for((&completion.id, &completion.token), result.as_ref());
         if result.is_ok() {
+            trace::forget_grant((&completion.id, &completion.token));
             self.holders
                 .remove(grant_name(&completion.id, &completion.token));
         }
@@ -202,7 +202,6 @@ impl Coordinator {
             "abandon",
             Subject::Claim(&abandonment.id),
         );
-        trace::forget_grant((&abandonment.id, &abandonment.token));
         let skipped = match self.refuses_after_loss {
             true => boxed(|| self.claims.skip_abandon(&abandonment, limit)).await,
             false => Ok(None),
@@ -216,8 +215,9 @@ impl Coordinator {
         } else {
             self.claims.abandon(&abandonment, limit).await
         };
-        report.end(result.as_ref());
+        report.end_for((&abandonment.id, &abandonment.token), result.as_ref());
         if result.is_ok() {
+            trace::forget_grant((&abandonment.id, &abandonment.token));
             self.holders
                 .remove(grant_name(&abandonment.id, &abandonment.token));
         }
@@ -302,7 +302,8 @@ impl ClaimTask {
         cancel: &CancellationToken,
     ) -> Option<Result<ClaimOutcome, Failure>> {
         let wait = Duration::from_millis(self.claim.wait.millis().get());
-        let wait_until = self.time.wait_until(Instant::now(), wait);
+        let started = Instant::now();
+        let wait_until = self.time.wait_until(started, wait);
         let enter = || self.waits.enter(&self.claim.id, &self.claim.token);
         // Register first: a wake-up can arrive before the in-flight reply.
         let mut waiting = enter();
@@ -328,6 +329,7 @@ impl ClaimTask {
             match result {
                 // The lease may have expired while an application's transaction is still open.
                 Ok(ClaimOutcome::InFlight(in_flight)) => {
+                    trace::note_wait(started, waiting.ahead);
                     waiting.refused(in_flight.lease_left.max(in_flight.retry_after));
                 }
                 // A request that is already waiting keeps waiting through an outage.

@@ -121,6 +121,7 @@ impl Coordinator {
                 why = reason.as_str(),
                 done,
                 trace_id = trace::current_id(),
+                span_id = trace::current_span_id(),
                 "an operator {action} a data loss"
             );
             result.map(|before| before.is_some())

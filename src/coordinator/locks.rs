@@ -76,9 +76,9 @@ impl Coordinator {
                 cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
         };
-        if let Ok((AcquireOutcome::Acquired(_), _)) = &result {
+        if let Ok((AcquireOutcome::Acquired(acquired), _)) = &result {
             self.holders.insert(name);
-            trace::note_grant((&request.id, &request.token));
+            trace::note_grant((&request.id, &request.token), acquired.fencing_token);
         }
         report.backdate(earlier_wait.get().copied().unwrap_or_default());
         report.end(result.as_ref().map(|(outcome, _)| outcome));
@@ -98,7 +98,7 @@ impl Coordinator {
             Subject::Lock(&renewal.id),
         );
         let result = self.locks.renew_lock(&renewal, None, limit).await;
-        report.end(result.as_ref());
+        report.end_for((&renewal.id, &renewal.token), result.as_ref());
         result
     }
 
@@ -115,11 +115,11 @@ impl Coordinator {
             Subject::Lock(&release.id),
         );
         let result = self.locks.release_lock(&release, limit).await;
+        report.end_for((&release.id, &release.token), result.as_ref());
         if result.is_ok() {
             self.holders.remove(grant_name(&release.id, &release.token));
             trace::forget_grant((&release.id, &release.token));
         }
-        report.end(result.as_ref());
         result
     }
 }
@@ -200,6 +200,8 @@ impl Acquisition {
                     return Ok(with_wait_time(outcome, has_waited.then_some(waited)));
                 }
                 Ok(Attempt::Waits(new)) => {
+                    // Only a quorum has not yet recorded the exact position.
+                    trace::note_wait(started, new.held.queue_length.saturating_sub(1));
                     waiting.set_queued(new.ticket, new.try_after);
                     position = Some(new);
                 }

@@ -6,6 +6,7 @@ use crate::domain::name::LockId;
 use crate::domain::token::{LockToken, Nonce};
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::store::{LockStore, QueueUpdate, Waiter};
+use crate::trace::{self, Call};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -21,6 +22,8 @@ const JITTER_MILLIS: u64 = 100;
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Maximum waiters per script call, to keep scripts short.
 const HEARTBEAT_BATCH_SIZE: usize = 500;
+/// As many as a refusal lists.
+const TRACED_HOLDERS: u32 = 10;
 
 /// The registry of local lock waiters. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -66,6 +69,8 @@ struct QueueEntry {
     nonce: Nonce,
     mode: LockMode,
     max_holders: u32,
+    /// Set if the request is sampled.
+    call: Option<Call>,
     state: Mutex<State>,
     notify: Notify,
 }
@@ -126,6 +131,7 @@ impl Queue {
             nonce: nonce.clone(),
             mode: request.mode,
             max_holders: request.max_holders,
+            call: Call::sampled(),
             state: Mutex::default(),
             notify: Notify::new(),
         });
@@ -143,10 +149,35 @@ impl Queue {
         }
     }
 
-    /// Schedules the token's next attempt.
+    /// Handles a notification that the token is first in the queue. A delay means that the lock has
+    /// a holder, which the waiter may not have seen.
     pub(super) fn turn(&self, id: &LockId, token: &LockToken, after: Duration) {
+        self.schedule(id, token, after);
+        if !after.is_zero() {
+            self.each(id, token, |entry| self.trace_holders(id, [entry]));
+        }
+    }
+
+    /// Schedules the token's next attempt.
+    fn schedule(&self, id: &LockId, token: &LockToken, after: Duration) {
         let at = Instant::now() + after;
         self.each(id, token, |entry| entry.try_at(at));
+    }
+
+    /// Links sampled waiters to the current holders. A waiter makes no attempt between joining the
+    /// queue and its turn, so it would miss those who are granted the lock in the meantime.
+    fn trace_holders<'a>(&self, id: &LockId, entries: impl IntoIterator<Item = &'a QueueEntry>) {
+        let calls = entries.into_iter().filter_map(|entry| entry.call.clone());
+        let Some(waiters) = Call::for_waiters(calls.collect()) else {
+            return;
+        };
+        let (locks, id) = (self.0.locks.clone(), id.clone());
+        tokio::spawn(waiters.scope(async move {
+            let limit = Instant::now() + HEARTBEAT_TIMEOUT;
+            if let Ok(found) = locks.traced_holders(&id, TRACED_HOLDERS, limit).await {
+                trace::note_holders(&Vec::from_iter(found.into_iter().map(|(_, it)| it)));
+            }
+        }));
     }
 
     /// Notifies a waiter that a newer request took over its position.
@@ -183,6 +214,7 @@ impl Queue {
         for (id, resource) in resources.iter() {
             // Skip the resource if its previous heartbeat is still in flight.
             if let Ok(heartbeat) = resource.heartbeat.0.clone().try_lock_owned() {
+                self.trace_holders(id, resource.entries.values().flatten().map(Arc::as_ref));
                 let (queue, id) = (self.clone(), id.clone());
                 tokio::spawn(async move { queue.send_heartbeat(&id, heartbeat).await });
             }
@@ -245,10 +277,10 @@ impl Queue {
 
     fn wake_waiters(&self, id: &LockId, batch: &[Waiter], update: &QueueUpdate) {
         if let Some((token, after)) = &update.first {
-            self.turn(id, token, *after);
+            self.schedule(id, token, *after);
         }
         for token in &update.over {
-            self.turn(id, token, Duration::ZERO);
+            self.schedule(id, token, Duration::ZERO);
         }
         for waiter in update.taken.iter().filter_map(|number| batch.get(*number)) {
             self.supersede(id, &waiter.token, waiter.nonce.as_bytes());
@@ -353,6 +385,7 @@ mod tests {
             nonce: Nonce::new(),
             mode: LockMode::Exclusive,
             max_holders: 0,
+            call: None,
             state: Mutex::default(),
             notify: Notify::new(),
         };

@@ -258,6 +258,7 @@ impl Quotas {
                 quota = kind.name(),
                 refused = suppressed + 1,
                 trace_id = trace::current_id(),
+                span_id = trace::current_span_id(),
                 "tenant quota exceeded"
             );
         }

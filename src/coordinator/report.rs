@@ -7,7 +7,8 @@ use crate::domain::lease::{LeaseName, LossReason, RenewOutcome};
 use crate::domain::lock::{AcquireOutcome, ReleaseOutcome};
 use crate::domain::name::{ClaimId, LockId, Tenant};
 use crate::metrics::Metrics;
-use crate::trace::{self, Identifiers, REFUSALS};
+use crate::trace::{self, Identifiers, Loss, REFUSALS};
+use std::hash::Hash;
 use std::time::{Duration, Instant};
 use tracing::Level;
 
@@ -26,7 +27,7 @@ impl<'a> Subject<'a> {
         }
     }
 
-    fn tenant(&self) -> &Tenant {
+    fn tenant(self) -> &'a Tenant {
         match self {
             Self::Claim(id) => &id.tenant,
             Self::Lock(id) => &id.tenant,
@@ -45,6 +46,16 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// `None` if the holder has ended the lease itself.
+    fn loss(self, reason: LossReason) -> Option<Loss<'a>> {
+        (!matches!(reason, LossReason::Released | LossReason::Completed)).then(|| Loss {
+            tenant: self.tenant().as_str(),
+            names: self.identifiers(),
+            reason: reason.name(),
+            is_error: true,
+        })
+    }
+
     fn log_hash(&self, encryptor: &Encryptor) -> String {
         match self {
             Self::Claim(id) => {
@@ -55,15 +66,12 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Puts a loss that a stream reports in the holder's trace, unless the holder ended the lease itself.
+/// Puts a loss that a stream reports in the holder's trace.
 pub(super) fn trace_loss(lease: &LeaseName, reason: LossReason) {
-    if matches!(reason, LossReason::Released | LossReason::Completed) {
-        return;
-    }
-    let (tenant, names) = (lease.tenant().as_str(), Subject::of(lease).identifiers());
-    match lease {
-        LeaseName::Lock(id, token) => trace::lease_lost((id, token), tenant, names, reason.name()),
-        LeaseName::Claim(id, token) => trace::lease_lost((id, token), tenant, names, reason.name()),
+    match (lease, Subject::of(lease).loss(reason)) {
+        (LeaseName::Lock(id, token), Some(loss)) => trace::lease_lost((id, token), loss, true),
+        (LeaseName::Claim(id, token), Some(loss)) => trace::lease_lost((id, token), loss, true),
+        (_, None) => {}
     }
 }
 
@@ -190,6 +198,16 @@ impl<'a> Report<'a> {
         self.started = self.started.checked_sub(by).unwrap_or(self.started);
     }
 
+    /// Like [`Self::end`], for a holder's call. `grant` is its claim or lock, and its token.
+    pub(super) fn end_for<O: Outcome>(self, grant: impl Hash, result: Result<&O, &Failure>) {
+        if let Ok(OutcomeKind::Lost(reason)) = result.map(Outcome::kind)
+            && let Some(loss) = self.subject.loss(reason)
+        {
+            trace::lease_lost(grant, loss, false);
+        }
+        self.end(result);
+    }
+
     /// Records the result. The RPC layer logs failures; this only attaches their subject.
     pub(super) fn end<O: Outcome>(self, result: Result<&O, &Failure>) {
         if result.is_err_and(Failure::is_overload) {
@@ -214,6 +232,7 @@ impl<'a> Report<'a> {
             OutcomeKind::Refused => None,
             OutcomeKind::Lost(reason) => Some(reason.name()),
         };
+        reason.inspect(|reason| trace::note_loss_reason(reason));
         tracing::info!(
             target: REFUSALS,
             call = self.call,
@@ -222,6 +241,7 @@ impl<'a> Report<'a> {
             tenant = self.subject.tenant().as_str(),
             subject = self.subject.log_hash(self.encryptor),
             trace_id = trace::current_id(),
+            span_id = trace::current_span_id(),
             "not granted"
         );
     }

@@ -28,9 +28,12 @@ use crate::domain::uncertain::{Action, Change, IndexPage, IndexPosition, Inspect
 use crate::faults;
 use crate::ledger::{self, Ledger};
 use crate::log_throttle::LogThrottle;
-use crate::store::{CacheLookup, CacheSubscribers, Store, StreamRequest};
+use crate::store::{
+    CacheLookup, CacheSubscribers, ExpiredHolder, Store, StreamRequest, trace_takeover,
+};
 use recovery::{Commit, Recovery};
 use std::ops::Deref;
+use std::sync::OnceLock;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -115,7 +118,9 @@ impl Tiers {
         subscribe: bool,
         limit: Instant,
     ) -> Result<ClaimOutcome, Failure> {
-        if let Some(outcome) = self.peek(claim, subscribe, limit).await? {
+        // The ledger does not return the holder that a takeover replaces, but the cache may.
+        let expired = OnceLock::new();
+        if let Some(outcome) = self.peek(claim, subscribe, &expired, limit).await? {
             return Ok(outcome);
         }
         faults::point("claim.before-ledger").await;
@@ -130,6 +135,11 @@ impl Tiers {
             Err(failure) if has_waited => return Err(failure.in_doubt()),
             result => result?,
         };
+        if let Some((attempt, holder)) = expired.get()
+            && matches!(&outcome, ClaimOutcome::Claimed(new) if new.taken_over && new.attempt == attempt + 1)
+        {
+            trace_takeover(&claim.id, holder.clone(), true);
+        }
         let subscribers = CacheSubscribers {
             waits_here: subscribe,
             asked: None,
@@ -146,6 +156,7 @@ impl Tiers {
         &self,
         claim: &Claim,
         subscribe: bool,
+        expired: &ExpiredHolder,
         limit: Instant,
     ) -> Result<Option<ClaimOutcome>, Failure> {
         if self.bypasses_cache() || (self.is_imported() && !self.store.seems_up()) {
@@ -156,7 +167,7 @@ impl Tiers {
         let epoch = ledger_id.map_or(MAX_EPOCH, |_| self.ledger.epoch());
         let peek = |limit| {
             self.store
-                .peek_claim_of(ledger_id, claim, subscribe, epoch, limit)
+                .peek_claim_of(ledger_id, claim, subscribe, epoch, expired, limit)
         };
         let peeked = if self.is_imported() {
             Some(peek(self.redis_deadline(limit)).await)

@@ -22,6 +22,7 @@ use super::routes::{Route, Routes};
 use super::rule::KeyMode;
 use super::scope::Scope;
 use super::upstream::{Upstream, WebSocket, allow_late_response};
+use crate::trace::HttpSpan;
 
 const AMBIGUOUS: Problem = Problem::new(
     "request-ambiguous",
@@ -42,11 +43,16 @@ pub(super) struct Proxy {
 impl Proxy {
     pub(super) async fn serve(
         self: Arc<Self>,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
     ) -> Result<Response<Body>, Infallible> {
+        let span = HttpSpan::begin(&mut request);
         let origin = request.headers().get(ORIGIN).cloned();
         let mut response = self.respond(request, &origin).await;
-        if let Some(problem) = response.extensions_mut().remove::<Problem>() {
+        let problem = response.extensions_mut().remove::<Problem>();
+        if let Some(span) = span {
+            span.end(response.status(), problem.as_ref().map(|it| it.kind));
+        }
+        if let Some(problem) = problem {
             let headers = response.headers_mut();
             self.cors.apply(origin, headers);
             if matches!(problem.status.as_u16(), 408 | 413) {

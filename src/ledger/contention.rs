@@ -13,6 +13,7 @@ use crate::domain::lease::LossReason;
 use crate::domain::name::ClaimId;
 use crate::domain::record::{Record, RecordState};
 use crate::domain::token::Nonce;
+use crate::trace::{self, Holder};
 use std::time::{Duration, Instant};
 
 /// How long a claim first waits for the per-key mutex before reading the committed state. Longer
@@ -33,11 +34,17 @@ impl Ledger {
         nonce: &Nonce,
         deadline: Instant,
     ) -> Result<(ClaimOutcome, Record), Failure> {
-        let (outcome, record) = self.claim_in_order(claim, nonce, deadline).await?;
+        let (mut outcome, mut record) = self.claim_in_order(claim, nonce, deadline).await?;
         if matches!(outcome, ClaimOutcome::Mismatch { .. })
             && let Some(claim) = claim.for_legacy_record(&record.origin)
         {
-            return Box::pin(self.claim_in_order(&claim, nonce, deadline)).await;
+            (outcome, record) = Box::pin(self.claim_in_order(&claim, nonce, deadline)).await?;
+        }
+        if let ClaimOutcome::InFlight(_)
+        | ClaimOutcome::Uncertain(_)
+        | ClaimOutcome::Mismatch { .. } = outcome
+        {
+            trace::note_holders(&[Holder::new(record.origin.clone(), record.holder.clone())]);
         }
         Ok((outcome, record))
     }

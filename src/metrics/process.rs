@@ -1,6 +1,6 @@
 //! The metrics that describe the process: its build, its log, and the standard `process_*` set.
 
-use crate::log_queue;
+use crate::{log_queue, trace};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike as _;
 use prometheus_client::collector::Collector;
@@ -41,6 +41,14 @@ impl Collector for Process {
         );
         let series = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         ConstCounter::new(log_queue::dropped_lines()).encode(series)?;
+        let (name, help) = (
+            "claimlock_spans_dropped",
+            "Spans that did not reach the collector",
+        );
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (reason, count) in trace::dropped_spans() {
+            ConstCounter::new(count).encode(family.encode_family(&[("reason", reason)])?)?;
+        }
         if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
             let micros = (usage.user_time() + usage.system_time()).num_microseconds();
             let (name, help) = ("process_cpu_seconds", "User and system CPU time");

@@ -3,18 +3,29 @@
 //!
 //! Proxies cut requests after 30 to 60 s, and a server cannot tell that from a client that has died.
 //! A *resumable* call is therefore drained sooner, which keeps its queue position and its leases.
+//!
+//! gRPC instrumentation marks every status but OK as an error. A client can therefore have its
+//! drained calls end with OK instead of `DRAINING`.
 
+use super::status;
 use super::store_health::StoreHealth;
-use http::HeaderMap;
+use http::{HeaderMap, Request, Response};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use prost::bytes::Bytes;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::Status;
+use tonic::body::Body;
 
 /// Request metadata by which a client promises to resume after `DRAINING`.
 const RESUMABLE: &str = "claimlock-resumable";
+/// Request metadata by which a client promises to resume after an OK status without a result.
+const DRAIN_OK: &str = "claimlock-drain-ok";
 /// Limits how often clients move when all instances have lost the store.
 const MIN_STAY: Duration = Duration::from_secs(1);
 /// Keeps calls that started together from ending together.
@@ -22,6 +33,53 @@ const JITTER: f64 = 0.2;
 
 pub(super) fn is_resumable(headers: &HeaderMap) -> bool {
     headers.get(RESUMABLE).is_some_and(|value| value == "true")
+}
+
+/// How a drained call ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DrainEnding {
+    /// With `DRAINING`.
+    Error,
+    /// With OK and a response that has no outcome.
+    EmptyResponse,
+    /// With OK: a stream ends, and a watch returns the current state.
+    Ok,
+}
+
+impl DrainEnding {
+    pub(super) fn of<B>(request: &Request<B>) -> Self {
+        let path = request.uri().path();
+        match request.headers().get(DRAIN_OK) {
+            Some(value) if value != "true" => Self::Error,
+            Some(_) if path.ends_with("/Claim") || path.ends_with("/AcquireLock") => {
+                Self::EmptyResponse
+            }
+            Some(_) => Self::Ok,
+            None => Self::Error,
+        }
+    }
+
+    /// Applies the ending to a unary response.
+    pub(super) fn response(self, response: Response<Body>) -> Response<Body> {
+        if self != Self::EmptyResponse || !status::is_draining(response.headers()) {
+            return response;
+        }
+        // The compression flag and the length of an empty message.
+        let message = Frame::data(Bytes::from_static(&[0; 5]));
+        let frames = [message, status::trailers(&Status::ok(""))].map(Ok::<_, Status>);
+        let mut response = Response::new(Body::new(StreamBody::new(tokio_stream::iter(frames))));
+        let headers = response.headers_mut();
+        headers.insert(
+            http::header::CONTENT_TYPE,
+            tonic::metadata::GRPC_CONTENT_TYPE,
+        );
+        response
+    }
+
+    /// A stream's final status, if it was drained.
+    pub(super) fn stream_status(self) -> Option<Status> {
+        (self == Self::Error).then(status::draining)
+    }
 }
 
 /// The rotation state of one connection.
@@ -93,6 +151,7 @@ impl Rotation {
 pub(super) struct CallRotation {
     pub(super) connection: Arc<Rotation>,
     pub(super) is_resumable: bool,
+    pub(super) ending: DrainEnding,
 }
 
 impl CallRotation {

@@ -3,7 +3,7 @@
 use crate::domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
 use crate::log_throttle::LogThrottle;
 use crate::trace::{self, REFUSALS};
-use claimlock_client::internal::proto::CallError;
+use claimlock_client::internal::proto::{CallError, InvalidField, InvalidFields};
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use std::collections::HashMap;
@@ -35,6 +35,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             tracing::error!(
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
+                span_id = trace::current_span_id(),
                 "stored response lost before its retention ended"
             );
             trace::note_logged();
@@ -49,6 +50,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             tracing::error!(
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
+                span_id = trace::current_span_id(),
                 "claim is encrypted with a key that is not in the sealing keys file"
             );
             trace::note_logged();
@@ -95,6 +97,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
                 cause = cause.for_log(),
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
+                span_id = trace::current_span_id(),
                 "internal error"
             );
             trace::note_logged();
@@ -163,6 +166,7 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
             cause = cause.for_log(),
             subject = trace::current_subject(),
             trace_id = trace::current_id(),
+            span_id = trace::current_span_id(),
             left_out = (left_out > 0).then_some(left_out),
             "{message}"
         );
@@ -351,7 +355,16 @@ pub(super) fn from_codec_error(status: &Status) -> Option<Status> {
 pub(super) fn call_error(status: &Status) -> CallError {
     let details = status.get_error_details();
     let retry_after = details.retry_info().and_then(|retry| retry.retry_delay);
+    let invalid_fields = details.bad_request().map(|request| {
+        let fields = request.field_violations.iter().map(|it| InvalidField {
+            field: it.field.clone(),
+            description: it.description.clone(),
+        });
+        let fields = fields.collect();
+        InvalidFields { fields }
+    });
     CallError {
+        invalid_fields,
         code: status.code().into(),
         message: status.message().to_owned(),
         reason: details

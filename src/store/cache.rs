@@ -11,10 +11,12 @@ use crate::domain::failure::Failure;
 use crate::domain::name::{ClaimId, Prefix};
 use crate::domain::page::Position;
 use crate::domain::record::{Record, RecordState, RecordedResponse, SpentToken};
+use crate::trace::Holder;
 use futures_util::future::join_all;
 use redis::{Pipeline, Value};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -48,6 +50,9 @@ const ENTRY_BYTES: usize = 512;
 /// Keys per page during an import into the ledger.
 const PAGE: usize = 200;
 
+/// Receives the attempt number and the holder of a cached claim whose lease has expired.
+pub(crate) type ExpiredHolder = OnceLock<(i64, Holder)>;
+
 impl Store {
     /// Tries to serve a claim from the cache, ignoring entries older than the ledger's `epoch`.
     /// With `notify_on_end`, this instance gets a wake-up when a conflicting in-flight claim ends.
@@ -58,8 +63,15 @@ impl Store {
         epoch: i64,
         deadline: Instant,
     ) -> Result<CacheLookup, Failure> {
-        self.peek_claim_of(None, claim, notify_on_end, epoch, deadline)
-            .await
+        self.peek_claim_of(
+            None,
+            claim,
+            notify_on_end,
+            epoch,
+            &OnceLock::new(),
+            deadline,
+        )
+        .await
     }
 
     /// Like [`Store::peek_claim`], for the entries of the ledger with this ID.
@@ -69,6 +81,7 @@ impl Store {
         claim: &Claim,
         notify_on_end: bool,
         epoch: i64,
+        expired: &ExpiredHolder,
         deadline: Instant,
     ) -> Result<CacheLookup, Failure> {
         let keys = keys::claim(&claim.id);
@@ -97,7 +110,13 @@ impl Store {
                 &claim.id,
                 &mut reply,
             )?))),
-            "ask" => Ok(CacheLookup::Ask),
+            "ask" => {
+                if let Some(attempt) = reply.trailing_integer()? {
+                    let holder = Holder::new(reply.fields().bytes()?, reply.fields().text()?);
+                    let _ = expired.set((attempt, holder));
+                }
+                Ok(CacheLookup::Ask)
+            }
             "unledgered" => Ok(CacheLookup::Unledgered),
             _ => Err(reply.unexpected_kind()),
         }

@@ -19,7 +19,7 @@ use crate::domain::receipt::Receipt;
 use crate::domain::response::StoredResponse;
 use crate::domain::token::{ClaimToken, Nonce};
 use crate::domain::uncertain::{Change, Condition, Inspected};
-use crate::trace::{self, Origin};
+use crate::trace::{self, Holder, Identifiers, Loss, Origin};
 use std::time::{Duration, Instant};
 
 impl Store {
@@ -81,16 +81,24 @@ impl Store {
                 if !self.encryptor.has_key_for(&reply.fields().bytes()?) {
                     return Err(Failure::SealingKeyGone);
                 }
-                match claim.for_legacy_record(&reply.fields().bytes()?) {
+                let origin = reply.fields().bytes()?;
+                match claim.for_legacy_record(&origin) {
                     Some(claim) => {
                         Box::pin(self.claim(&claim, nonce, notify_on_end, deadline)).await
                     }
-                    None => Ok(ClaimOutcome::Mismatch { operation }),
+                    None => {
+                        trace::note_holders(&[Holder::new(origin, reply.fields().text()?)]);
+                        Ok(ClaimOutcome::Mismatch { operation })
+                    }
                 }
             }
             "uncertain" => {
                 self.activity.additions.increment();
                 let uncertain = self.uncertain(&claim.id, reply.fields())?;
+                trace::note_holders(&[Holder::new(
+                    reply.fields().bytes()?,
+                    uncertain.holder.clone(),
+                )]);
                 Ok(ClaimOutcome::Uncertain(uncertain))
             }
             "lost" => Ok(ClaimOutcome::Lost(loss(&mut reply)?)),
@@ -108,6 +116,10 @@ impl Store {
         let checkpoint = self.checkpoint(&claim.id, fields)?;
         let expires_at = fields.integer()?;
         let retention_ms = u64::try_from(fields.integer()? / 1000).unwrap_or(0);
+        if !fields.is_empty() {
+            let replaced = Holder::new(fields.bytes()?, fields.text()?);
+            trace_takeover(&claim.id, replaced, fields.flag()?);
+        }
         self.saw_fence(fencing_token);
         // A takeover can inherit MARK_UNCERTAIN.
         if taken_over {
@@ -184,6 +196,10 @@ impl Store {
         match reply.kind.as_str() {
             "in_flight" => {
                 let lease_end = reply.fields().integer()?;
+                trace::note_holders(&[Holder::new(
+                    reply.fields().bytes()?,
+                    reply.fields().text()?,
+                )]);
                 Ok(Some(reply.wait(lease_end)))
             }
             "ended" => Ok(None),
@@ -488,13 +504,34 @@ pub(super) fn replay(
 
 pub(super) fn in_flight(reply: &mut Reply) -> Result<InFlight, Failure> {
     let lease_end = reply.fields().integer()?;
-    Ok(InFlight {
+    let in_flight = InFlight {
         retry_after: reply.wait(lease_end).min(MAX_RETRY_AFTER),
         lease_left: reply.left(lease_end),
         attempt: reply.fields().integer()?,
         claimed_at: Timestamp(reply.fields().integer()?),
         holder: reply.fields().text()?,
-    })
+    };
+    trace::note_holders(&[Holder::new(
+        reply.fields().bytes()?,
+        in_flight.holder.clone(),
+    )]);
+    Ok(in_flight)
+}
+
+/// Links the current call to the holder that it has replaced. Unless that holder had abandoned the
+/// claim, it has lost its lease.
+pub(crate) fn trace_takeover(id: &ClaimId, replaced: Holder, is_lost: bool) {
+    if is_lost {
+        let (scope, key) = (id.scope.as_str(), id.key.as_str());
+        let loss = Loss {
+            tenant: id.tenant.as_str(),
+            names: Identifiers::Claim { scope, key },
+            reason: LossReason::TakenOver.name(),
+            is_error: true,
+        };
+        trace::lease_ended(&replaced.origin, loss);
+    }
+    trace::note_holders(&[replaced]);
 }
 
 pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<ClaimInfo>, Failure> {

@@ -2,17 +2,19 @@
 //! of [`Store`] for what each operation does.
 
 use super::{
-    Attempt, LeaseStatus, QueuePolicy, QueueUpdate, Quorum, Store, StreamRequest, Waiter, WakeUp,
+    Attempt, LeaseStatus, QueuePolicy, QueuePosition, QueueUpdate, Quorum, Store, StreamRequest,
+    Waiter, WakeUp,
 };
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, RenewOutcome};
 use crate::domain::lock::{
-    AcquireLock, ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo, ReleaseLock,
-    ReleaseOutcome, RenewLock, WaiterInfo,
+    AcquireLock, AcquireOutcome, ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo,
+    ReleaseLock, ReleaseOutcome, RenewLock, WaiterInfo,
 };
 use crate::domain::name::LockId;
 use crate::domain::page::Page;
 use crate::domain::token::{LockToken, Nonce};
+use crate::trace::{self, Holder};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -100,8 +102,28 @@ impl LockStore {
             Self::Quorum(quorum) => {
                 let attempt =
                     quorum.attempt_lock(request, nonce, policy, earlier_wait, cancel, deadline);
-                Box::pin(attempt).await
+                let attempt = Box::pin(attempt).await?;
+                if let Attempt::Ended(AcquireOutcome::Held(held))
+                | Attempt::Waits(QueuePosition { held, .. }) = &attempt
+                {
+                    let named = |it: &HolderInfo| Holder::new(Vec::new(), it.holder.clone());
+                    trace::note_holders(&Vec::from_iter(held.holders.iter().map(named)));
+                }
+                Ok(attempt)
             }
+        }
+    }
+
+    /// A quorum does not store the trace of a grant.
+    pub(crate) async fn traced_holders(
+        &self,
+        id: &LockId,
+        most: u32,
+        deadline: Instant,
+    ) -> Result<Vec<(i64, Holder)>, Failure> {
+        match self {
+            Self::Main(store) => store.traced_holders(id, most, deadline).await,
+            Self::Quorum(_) => Ok(Vec::new()),
         }
     }
 

@@ -3,16 +3,17 @@
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
 use super::topology::node::Node;
-use super::{Store, keys, scripts};
+use super::{Store, keys, lock_traces, scripts};
 use crate::admission::Admission;
 use crate::domain::failure::{Failure, InvalidValue};
-use crate::domain::lease::RenewOutcome;
+use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::lock::{
     AcquireLock, AcquireOutcome, Acquired, ForceReleaseLock, ForceReleased, Held, HolderInfo,
     LockInfo, LockMode, ReleaseLock, ReleaseOutcome, RenewLock,
 };
 use crate::domain::name::LockId;
 use crate::domain::token::{LockToken, Nonce};
+use crate::trace;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -130,7 +131,13 @@ impl Store {
                     .arg(self.instance_id.as_str())
                     .arg(policy.ticket())
                     .arg(u8::from(self.may_have_missed_heartbeats(clock)));
-                if matches!(policy, QueuePolicy::Join(None)) {
+                let (is_new, origin) = (
+                    matches!(policy, QueuePolicy::Join(None)),
+                    trace::current_origin(),
+                );
+                if !origin.as_bytes().is_empty() {
+                    call.number(u8::from(is_new)).arg(origin.as_bytes());
+                } else if is_new {
                     call.number(1_u8);
                 }
             })
@@ -151,6 +158,7 @@ impl Store {
                 if let Some(ticket) = reply.trailing_integer()? {
                     let _ = earlier_wait.set(reply.since(ticket));
                 }
+                lock_traces::report(&request.id, reply.fields(), LossReason::TakenOver)?;
                 Ok(Attempt::Ended(AcquireOutcome::Acquired(Acquired {
                     token: request.token.clone(),
                     fencing_token,
@@ -172,12 +180,20 @@ impl Store {
                     holders,
                 };
                 if reply.kind == "held" {
+                    lock_traces::report(&request.id, reply.fields(), LossReason::LeaseOver)?;
                     return Ok(Attempt::Ended(AcquireOutcome::Held(held)));
                 }
                 let ticket = reply.fields().integer()?;
                 self.saw_fence(ticket);
                 let _ = earlier_wait.set(reply.since(ticket));
                 let is_first = reply.fields().flag()?;
+                if let Some(ahead) = reply.trailing_integer()? {
+                    trace::note_wait(
+                        Instant::now(),
+                        u32::try_from(ahead).map_err(internal_error)?,
+                    );
+                }
+                lock_traces::report(&request.id, reply.fields(), LossReason::LeaseOver)?;
                 Ok(Attempt::Waits(QueuePosition {
                     ticket,
                     held,
@@ -376,6 +392,7 @@ impl Store {
                 u32::try_from(reply.fields().integer()?).map_err(internal_error)?;
             released.ended.extend(holders(&mut reply)?);
             self.record_hold_times(reply.fields().nested()?)?;
+            lock_traces::report(&request.id, reply.fields(), LossReason::LeaseOver)?;
             // A cursor is valid on one server only.
             let previous = std::mem::replace(&mut server, self.topology.server_id(keys.tag()));
             if previous != server {

@@ -51,10 +51,11 @@ impl Reply {
         Duration::from_millis(micros_left(earlier, self.now) / 1000)
     }
 
-    /// Reads an integer, unless the reply has ended.
+    /// Reads an integer, if the next field is one.
     pub(super) fn trailing_integer(&mut self) -> Result<Option<i64>, Failure> {
         let fields = self.fields();
-        (!fields.is_empty()).then(|| fields.integer()).transpose()
+        let is_next = matches!(fields.0.as_slice(), [Value::Int(_), ..]);
+        is_next.then(|| fields.integer()).transpose()
     }
 
     /// Reads a duration in microseconds. A negative value means `None`.

@@ -53,6 +53,7 @@ impl Lua {
             READ_INDEX,
             WATCH_LOCK,
             LIST_WAITERS,
+            TRACE_LOCK,
         ];
         exempt.iter().all(|id| *id as usize != self.index)
     }
@@ -125,6 +126,7 @@ scripts! {
     GET_LOCK: LOCKS / "get_lock", Safe;
     WATCH_LOCK: LOCKS / "watch_lock", Safe;
     LIST_WAITERS: LOCKS / "list_waiters", Safe;
+    TRACE_LOCK: LOCKS / "trace_lock", Safe;
     FORCE_RELEASE_LOCK: LOCKS / "force_release_lock", Unsafe;
     QUORUM_RESERVE: QUORUM / "quorum_reserve" + fast, Safe;
     QUORUM_COMMIT: QUORUM / "quorum_commit" + fast, Safe;

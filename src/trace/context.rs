@@ -12,6 +12,16 @@ impl fmt::Display for TraceId {
     }
 }
 
+/// A span ID, for display.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SpanId(pub(super) [u8; 8]);
+
+impl fmt::Display for SpanId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", u64::from_be_bytes(self.0))
+    }
+}
+
 /// Identifies a span and its trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpanIds {
@@ -37,6 +47,11 @@ impl SpanIds {
             span,
             sampled: flags & 1 == 1,
         })
+    }
+
+    pub(super) fn traceparent(self) -> String {
+        let (trace, span, flags) = (self.trace, SpanId(self.span), u8::from(self.sampled));
+        format!("00-{trace}-{span}-{flags:02x}")
     }
 }
 
@@ -76,6 +91,13 @@ impl Origin {
             sampled: true,
         })
     }
+}
+
+/// Joins a request's `tracestate` headers, as the standard requires.
+pub(crate) fn tracestate(headers: &http::HeaderMap) -> String {
+    let values = headers.get_all("tracestate").iter();
+    let values: Vec<&str> = values.filter_map(|value| value.to_str().ok()).collect();
+    values.join(",")
 }
 
 /// Decodes exactly `N` bytes of lowercase hex.

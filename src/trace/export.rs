@@ -1,5 +1,6 @@
 //! Exports spans to a collector over OTLP.
 
+use super::drops::{self, CountingProcessor};
 use super::settings::TraceSettings;
 use super::tls::CollectorTls;
 use opentelemetry::KeyValue;
@@ -17,7 +18,7 @@ use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData,
 };
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tracing::level_filters::LevelFilter;
@@ -72,12 +73,23 @@ impl TraceExporter {
     /// Starts the exporter. Settings that `collector` lacks come from the `OTEL_*` variables. Must
     /// be called within a Tokio runtime.
     pub fn start(collector: &Collector, version: &'static str) -> Result<Self, ExportError> {
+        Self::start_as("claimlock", collector, version)
+    }
+
+    /// Like [`Self::start`], with another default for the service name.
+    pub(crate) fn start_as(
+        service: &'static str,
+        collector: &Collector,
+        version: &'static str,
+    ) -> Result<Self, ExportError> {
         let settings = TraceSettings::read(&|name| std::env::var_os(name)?.into_string().ok());
         let exporter = match collector.protocol {
             Protocol::Grpc => grpc_exporter(collector, &settings)?,
             Protocol::Http => http_exporter(collector, &settings)?,
         };
+        let queued = Arc::<AtomicUsize>::default();
         let on_runtime = RuntimeExporter {
+            queued: queued.clone(),
             exporter: Arc::new(exporter),
             runtime: Handle::current(),
             healthy: AtomicBool::new(true),
@@ -87,17 +99,22 @@ impl TraceExporter {
             .with_max_queue_size(settings.max_queue_size)
             .with_max_export_batch_size(settings.max_batch_size);
         let processor = BatchSpanProcessor::builder(on_runtime).with_batch_config(batching.build());
+        let processor = CountingProcessor {
+            inner: processor.build(),
+            queued,
+            capacity: settings.max_queue_size,
+        };
         let sampler = match collector.kept {
             // `SpanFilter` has already made the sampling decision.
             Some(_) => Sampler::ParentBased(Box::new(Sampler::AlwaysOn)),
             None => Sampler::TraceIdRatioBased(settings.ratio),
         };
         let provider = SdkTracerProvider::builder()
-            .with_span_processor(processor.build())
+            .with_span_processor(processor)
             .with_sampler(sampler)
             .with_max_attributes_per_span(settings.max_attributes)
             .with_max_links_per_span(settings.max_links)
-            .with_resource(resource(settings.resource, version));
+            .with_resource(resource(settings.resource, service, version));
         Ok(Self {
             provider: provider.build(),
             filter: SpanFilter {
@@ -240,12 +257,16 @@ impl<S> Filter<S> for SpanFilter {
 }
 
 /// Builds the resource, with defaults for the service name, version and instance.
-fn resource(attributes: Vec<(String, String)>, version: &'static str) -> Resource {
+fn resource(
+    attributes: Vec<(String, String)>,
+    service: &'static str,
+    version: &'static str,
+) -> Resource {
     let attributes = attributes.into_iter();
     let instance = uuid::Uuid::new_v4().to_string();
     Resource::builder_empty()
         .with_detector(Box::new(TelemetryResourceDetector))
-        .with_service_name("claimlock")
+        .with_service_name(service)
         .with_attribute(KeyValue::new("service.version", version))
         .with_attribute(KeyValue::new("service.instance.id", instance))
         .with_attributes(attributes.map(|(name, value)| KeyValue::new(name, value)))
@@ -258,12 +279,14 @@ fn resource(attributes: Vec<(String, String)>, version: &'static str) -> Resourc
 struct RuntimeExporter {
     exporter: Arc<SpanExporter>,
     runtime: Handle,
+    queued: Arc<AtomicUsize>,
     healthy: AtomicBool,
 }
 
 impl opentelemetry_sdk::trace::SpanExporter for RuntimeExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let exporter = self.exporter.clone();
+        let (exporter, spans) = (self.exporter.clone(), batch.len());
+        self.queued.fetch_sub(spans, Ordering::Relaxed);
         let task = self
             .runtime
             .spawn(async move { exporter.export(batch).await });
@@ -271,6 +294,9 @@ impl opentelemetry_sdk::trace::SpanExporter for RuntimeExporter {
             Ok(result) => result,
             Err(error) => Err(OTelSdkError::InternalFailure(error.to_string())),
         };
+        if result.is_err() {
+            drops::count_failed(spans);
+        }
         let was_healthy = self.healthy.swap(result.is_ok(), Ordering::Relaxed);
         match &result {
             Err(error) if was_healthy => {

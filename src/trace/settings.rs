@@ -8,12 +8,13 @@ use percent_encoding::percent_decode_str;
 use std::path::PathBuf;
 use std::time::Duration;
 
+const EXPORTER: &str = "OTEL_TRACES_EXPORTER";
 /// The largest number that a variable may hold. Also stands in for "no timeout".
 const MAX_NUMBER: u32 = i32::MAX.cast_unsigned();
 
 /// Trace export settings. Not `Debug`, because the headers hold credentials.
 pub(crate) struct TraceSettings {
-    /// Whether an endpoint is set and export is not turned off.
+    /// Whether an endpoint or the exporter is set, and export is not turned off.
     pub(crate) is_enabled: bool,
     /// OTLP over gRPC; over HTTP otherwise.
     pub(crate) grpc: bool,
@@ -51,7 +52,12 @@ impl TraceSettings {
         let protocols = [("grpc", true), ("http/protobuf", false)];
         let advice = "expected grpc or http/protobuf; ignored";
         let grpc = env.choice(&otlp("PROTOCOL"), advice, &protocols) == Some(true);
-        let endpoint = env.endpoint(grpc);
+        let is_chosen = env.list(EXPORTER).iter().any(|item| item == "otlp");
+        let default = match grpc {
+            true => "http://localhost:4317",
+            false => "http://localhost:4318/v1/traces",
+        };
+        let endpoint = (env.endpoint(grpc)).or(is_chosen.then(|| default.to_owned()));
         let compressions = [("gzip", true), ("none", false)];
         let advice = "expected gzip or none; ignored";
         let gzip = env.choice(&otlp("COMPRESSION"), advice, &compressions) == Some(true);
@@ -84,8 +90,8 @@ impl TraceSettings {
             resource: env.resource(),
             warnings: Vec::new(),
         };
-        // Without an endpoint, the variables are probably meant for another program.
-        if env.text(&otlp("ENDPOINT")).is_none() {
+        // The variables are then probably meant for another program.
+        if !is_chosen && env.text(&otlp("ENDPOINT")).is_none() {
             env.warnings.clear();
         }
         env.check_other_signals();
@@ -239,8 +245,7 @@ impl Reader<'_> {
 
     /// False if the user chose no exporter or only other standard ones.
     fn exports_otlp(&mut self) -> bool {
-        const NAME: &str = "OTEL_TRACES_EXPORTER";
-        let chosen = self.list(NAME);
+        let chosen = self.list(EXPORTER);
         let has = |names: &[&str]| chosen.iter().any(|item| names.contains(&item.as_str()));
         let exports = has(&["otlp"]) || !has(&["none", "zipkin", "jaeger", "console", "logging"]);
         if chosen.iter().any(|item| item != "otlp" && item != "none") {
@@ -248,7 +253,7 @@ impl Reader<'_> {
                 true => "expected otlp or none; using otlp",
                 false => "expected otlp or none; trace export is disabled",
             };
-            self.warn(NAME, advice);
+            self.warn(EXPORTER, advice);
         }
         exports
     }
@@ -403,6 +408,17 @@ mod tests {
             |settings| settings.endpoint.unwrap_or_default(),
             &[
                 ("*ENDPOINT=HTTPS://c/base/", "https://c/base/v1/traces", 0),
+                ("*ENDPOINT=", "", 0),
+                (
+                    "*ENDPOINT=;TRACES_EXPORTER=otlp",
+                    "http://localhost:4318/v1/traces",
+                    0,
+                ),
+                (
+                    "*ENDPOINT=;TRACES_EXPORTER=otlp;*PROTOCOL=grpc",
+                    "http://localhost:4317",
+                    0,
+                ),
                 ("*TRACES_ENDPOINT=http://t/x", "http://t/x", 0),
                 ("*TRACES_ENDPOINT=", "http://c:1/v1/traces", 0),
                 ("*TRACES_ENDPOINT=http://a b", "http://c:1/v1/traces", 1),

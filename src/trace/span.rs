@@ -10,9 +10,9 @@ use opentelemetry::trace::{
 };
 use opentelemetry::{Context, Value};
 use std::net::SocketAddr;
-use std::str::FromStr as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
@@ -23,6 +23,16 @@ static HAS_IDENTIFIERS: AtomicBool = AtomicBool::new(false);
 pub(crate) enum Identifiers<'a> {
     Claim { scope: &'a str, key: &'a str },
     Lock { resource: &'a str },
+}
+
+/// A lease that its holder has lost.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Loss<'a> {
+    pub(crate) tenant: &'a str,
+    pub(crate) names: Identifiers<'a>,
+    pub(crate) reason: &'static str,
+    /// False if the holder may have meant the lease to expire.
+    pub(crate) is_error: bool,
 }
 
 /// Sets whether spans have [`Identifiers`]. Like the exporter, this applies to the whole process.
@@ -85,12 +95,21 @@ pub(super) fn server_span(
         network.peer.address = request.peer.map(|peer| tracing::field::display(peer.ip())),
         network.peer.port = request.peer.map(|peer| i64::from(peer.port())),
     );
+    start(span, caller, request.tracestate)
+}
+
+/// Makes a new span the child of a remote one, and returns it with its IDs.
+pub(super) fn start(
+    span: Span,
+    caller: Option<SpanIds>,
+    tracestate: Option<&str>,
+) -> (Span, Option<SpanIds>) {
     if span.is_disabled() {
         return (span, None);
     }
     if let Some(caller) = caller {
         // Fails if a layer other than the exporter enabled the span.
-        let _ = span.set_parent(remote(caller, request.tracestate));
+        let _ = span.set_parent(remote(caller, tracestate));
     }
     let context = span.context();
     let own = context.span().span_context().clone();
@@ -113,8 +132,22 @@ fn span_context(ids: SpanIds, state: TraceState) -> SpanContext {
 }
 
 fn remote(caller: SpanIds, tracestate: Option<&str>) -> Context {
-    let state = tracestate.and_then(|state| TraceState::from_str(state).ok());
-    Context::new().with_remote_span_context(span_context(caller, state.unwrap_or_default()))
+    let state = tracestate.and_then(trace_state).unwrap_or_default();
+    Context::new().with_remote_span_context(span_context(caller, state))
+}
+
+/// Parses a `tracestate`. The SDK's parser rejects the spaces and empty members that the standard
+/// allows. A key is repeated if a client library and its instrumentation both send the header.
+fn trace_state(header: &str) -> Option<TraceState> {
+    const MAX_MEMBERS: usize = 32;
+    let mut members: Vec<(&str, &str)> = Vec::new();
+    for member in header.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+        let (key, value) = member.split_once('=')?;
+        if members.len() < MAX_MEMBERS && members.iter().all(|(known, _)| *known != key) {
+            members.push((key, value));
+        }
+    }
+    TraceState::from_key_value(members).ok()
 }
 
 pub(super) fn link(span: &Span, to: SpanIds) {
@@ -123,6 +156,29 @@ pub(super) fn link(span: &Span, to: SpanIds) {
 
 pub(super) fn outcome(span: &Span, outcome: &'static str) {
     span.set_attribute("claimlock.outcome", outcome);
+}
+
+pub(super) fn loss_reason(span: &Span, reason: &'static str) {
+    span.set_attribute("claimlock.loss_reason", reason);
+}
+
+pub(super) fn fencing_token(span: &Span, fencing_token: i64) {
+    span.set_attribute("claimlock.fencing_token", fencing_token);
+}
+
+pub(super) fn wait(span: &Span, waited: Duration, ahead: u32) {
+    let millis = i64::try_from(waited.as_millis()).unwrap_or(i64::MAX);
+    span.set_attribute("claimlock.waited_ms", millis);
+    span.set_attribute("claimlock.waiters_ahead", i64::from(ahead));
+}
+
+pub(super) fn holder(span: &Span, trace: Option<TraceId>, name: &str) {
+    if let Some(trace) = trace {
+        span.set_attribute("claimlock.holder.trace_id", trace.to_string());
+    }
+    if has_identifiers() && !name.is_empty() {
+        span.set_attribute("claimlock.holder.name", name.to_owned());
+    }
 }
 
 pub(super) fn tenant(span: &Span, tenant: &str) {
@@ -142,12 +198,7 @@ pub(super) fn identifiers(span: &Span, names: Identifiers<'_>) {
 }
 
 /// Exports a span without a duration. Without a parent, it starts a trace.
-pub(super) fn lease_lost(
-    parent: Option<SpanIds>,
-    tenant: &str,
-    names: Identifiers<'_>,
-    reason: &'static str,
-) {
+pub(super) fn lease_lost(parent: Option<SpanIds>, loss: Loss<'_>) {
     if !SpanFilter::should_sample(parent.map(|parent| parent.sampled)) {
         return;
     }
@@ -155,30 +206,40 @@ pub(super) fn lease_lost(
         target: SPANS,
         parent: None,
         "lease lost",
-        claimlock.tenant = tenant,
+        claimlock.tenant = loss.tenant,
         claimlock.outcome = "lost",
-        claimlock.loss_reason = reason,
+        claimlock.loss_reason = loss.reason,
     );
     if let Some(parent) = parent {
         let _ = span.set_parent(remote(parent, None));
     }
     if has_identifiers() {
-        identifiers(&span, names);
+        identifiers(&span, loss.names);
     }
-    fail(&span, "lease_lost");
+    if loss.is_error {
+        fail(&span, "lease_lost");
+    }
 }
 
-/// Records the status code. `failed` marks it as a server error.
-pub(super) fn record_status(span: &Span, code: &'static str, failed: bool) {
+/// Records the status code and the error's reason. `failed` marks it as a server error.
+pub(super) fn record_status(
+    span: &Span,
+    code: &'static str,
+    reason: Option<&'static str>,
+    failed: bool,
+) {
     // Version 1.45 of the conventions renamed the first attribute to the second.
     span.set_attribute("rpc.response.status_code", code);
     span.set_attribute("rpc.status_code", code);
+    if let Some(reason) = reason {
+        span.set_attribute("claimlock.error_reason", reason);
+    }
     if failed {
         fail(span, code);
     }
 }
 
-fn fail(span: &Span, error: impl Into<Value>) {
+pub(super) fn fail(span: &Span, error: impl Into<Value>) {
     span.set_attribute("error.type", error);
     span.set_status(Status::error(""));
 }

@@ -250,6 +250,7 @@ fn checkout() -> Vec<Trial> {
         pytest("python", "incident", ""),
         pytest("languages", "takeover", ""),
         pytest("languages", "traces", ""),
+        pytest("languages", "contention", ""),
         pytest("languages", "production", ""),
         pytest("languages", "kills", "resumed or resent"),
     ];

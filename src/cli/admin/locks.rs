@@ -102,6 +102,18 @@ fn details(lock: &LockInfo) -> String {
         details.push('\n');
         details.push_str(&table.page(&rows));
     }
+    // A table of its own, because the holder's name, which may contain spaces, ends each row above.
+    let traced = |it: &LockHolder| {
+        Some(vec![
+            it.fencing_token.to_string(),
+            text(it.trace_id.as_ref()?),
+        ])
+    };
+    let traces = Vec::from_iter(holders.iter().filter_map(traced));
+    if !traces.is_empty() {
+        details.push('\n');
+        details.push_str(&Table::new(vec!["FENCING TOKEN", "TRACE ID"]).page(&traces));
+    }
     details
 }
 
@@ -112,6 +124,7 @@ fn row(one: &LockHolder) -> Vec<String> {
         mode: _,
         held_for,
         lease_left,
+        trace_id: _,
     } = one;
     vec![
         fencing_token.to_string(),

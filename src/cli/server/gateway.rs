@@ -18,6 +18,8 @@ use crate::config::{LogFormat, LogLevel, LogSettings, SettingsError, any_duratio
 use crate::gateway::{self, Address, Cors, Defaults, ProblemBody, Rule, Scope, Upstream};
 use crate::{app, log_queue, telemetry};
 
+const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
 const HELP: &str = "\
 A replay does not reach the upstream or its authentication. With --scope-credential-header, a \
 rotated credential is a new scope, in which a retry runs again.
@@ -186,7 +188,12 @@ impl Gateway {
         let upstream = Upstream::new(args.upstream, ca_file, timeout, args.rewrite_host)
             .map_err(SettingsError::new)?;
         let (format, level) = (self.log_format, self.log_level);
-        telemetry::start(&LogSettings { format, level }, None)?;
+        let (traces, warnings) = crate::config::traces(|name| std::env::var(name).ok());
+        let log = LogSettings { format, level };
+        let telemetry = telemetry::start_as("claimlock-gateway", &log, traces.as_ref())?;
+        for warning in warnings {
+            tracing::warn!(target: "claimlock::cli::gateway", "{warning}");
+        }
 
         let args = self.scope;
         let scope = Scope::new(
@@ -245,6 +252,9 @@ impl Gateway {
             .fold(Duration::ZERO, Duration::saturating_add);
         server
             .serve(socket, stop, self.drain_grace, client.finish(longest))
+            .await;
+        telemetry
+            .finish(std::time::Instant::now() + SPAN_FLUSH_TIMEOUT)
             .await;
         Ok(ExitCode::SUCCESS)
     }

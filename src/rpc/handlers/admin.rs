@@ -184,7 +184,7 @@ impl AdminService for Admin {
         let limit = time_limit(&request, self.0.lock_timeout());
         let (request, _quota_guard) = self.admit(request)?;
         let id = convert::admin::lock_id(request);
-        let result = async { self.0.get_lock(id?, limit.at).await };
+        let result = async { self.0.get_traced_lock(id?, limit.at).await };
         limit.respond(result.await.map(convert::admin::get_lock_response))
     }
 

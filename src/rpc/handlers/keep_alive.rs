@@ -14,7 +14,7 @@ use crate::domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome, Renew
 use crate::rpc::codec::Messages;
 use crate::rpc::methods::lease_role;
 use crate::rpc::middleware::observability::log_failure;
-use crate::rpc::rotation::{CallRotation, Rotation};
+use crate::rpc::rotation::{CallRotation, DrainEnding, Rotation};
 use crate::rpc::stall_detector::{Stall, recent_stall};
 use crate::rpc::status;
 use crate::trace::{self, Call};
@@ -64,6 +64,7 @@ pub(super) fn serve(
         in_flight: FuturesUnordered::new(),
         shortest_lease: None,
         rotation: rotation.connection.clone(),
+        ending: rotation.ending,
         stall_before_open: recent_stall(),
         _quota_guard: quota_guard,
     };
@@ -98,6 +99,7 @@ struct StreamTask {
     /// Set once a renewal has succeeded while the stream was open.
     shortest_lease: Option<Duration>,
     rotation: Arc<Rotation>,
+    ending: DrainEnding,
     stall_before_open: Option<Stall>,
     /// Counts toward the connection's stream quota.
     _quota_guard: Option<QuotaGuard>,
@@ -114,22 +116,29 @@ impl StreamTask {
         let client_is_gone = matches!(end, EndReason::Closed | EndReason::DecodeError(_))
             && !self.may_have_closed_because_of_stall();
         while self.in_flight.next().await.is_some() {}
-        let Self { leases, sender, .. } = self;
+        let Self {
+            leases,
+            sender,
+            ending,
+            ..
+        } = self;
         match client_is_gone {
             true => leases.end(),
             false => drop(leases),
         }
         // Send errors are ignored because the client may have disconnected.
         let status = match end {
-            EndReason::Closed => return,
-            EndReason::DecodeError(status) => status,
+            EndReason::Closed => None,
+            EndReason::DecodeError(status) => Some(status),
             EndReason::Drained => {
                 let _ = sender.send(Ok(convert::draining())).await;
-                status::draining()
+                ending.stream_status()
             }
-            EndReason::CredentialInvalid => status::from_failure(Failure::CredentialInvalid),
+            EndReason::CredentialInvalid => Some(status::from_failure(Failure::CredentialInvalid)),
         };
-        let _ = sender.send(Err(status)).await;
+        if let Some(status) = status {
+            let _ = sender.send(Err(status)).await;
+        }
     }
 
     /// A stream that was accepted after the stall must also have been served: a client may open a

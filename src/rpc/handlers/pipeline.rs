@@ -15,8 +15,8 @@ use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::delivery::PendingGrants;
 use crate::rpc::extensions::{RequestMemory, UploadPermit};
 use crate::rpc::methods::{self, Policy, Priority, Quota};
-use crate::rpc::middleware::observability::log_failure;
-use crate::rpc::rotation::{CallRotation, Rotation};
+use crate::rpc::middleware::observability::{log_failure, record_status};
+use crate::rpc::rotation::{CallRotation, DrainEnding, Rotation};
 use crate::rpc::{backlog::Backlog, codec::Messages, expansion::header_memory, status};
 use crate::trace;
 use claimlock_client::internal::proto::pipeline_request::Call;
@@ -109,6 +109,7 @@ pub(super) fn serve(
         drain: drain.clone(),
         is_draining: false,
         rotation: rotation.connection.clone(),
+        ending: rotation.ending,
         end: None,
     };
     let future = rotation.run(drain, std::future::poll_fn(move |cx| task.poll_batch(cx)));
@@ -137,6 +138,20 @@ fn policy(message: &PipelineRequest) -> Option<&dyn Policy> {
         Call::ReleaseLock(request) => request,
         Call::Cancel(_) => return None,
     })
+}
+
+/// The name of the request's span.
+fn unary_method(message: &PipelineRequest) -> &'static str {
+    match message.call {
+        Some(Call::Claim(_)) => "claimlock.v1.CoordinationService/Claim",
+        Some(Call::RenewClaim(_)) => "claimlock.v1.CoordinationService/RenewClaim",
+        Some(Call::Complete(_)) => "claimlock.v1.CoordinationService/Complete",
+        Some(Call::Abandon(_)) => "claimlock.v1.CoordinationService/Abandon",
+        Some(Call::AcquireLock(_)) => "claimlock.v1.CoordinationService/AcquireLock",
+        Some(Call::RenewLock(_)) => "claimlock.v1.CoordinationService/RenewLock",
+        Some(Call::ReleaseLock(_)) => "claimlock.v1.CoordinationService/ReleaseLock",
+        Some(Call::Cancel(_)) | None => METHOD,
+    }
 }
 
 struct StreamTask {
@@ -171,6 +186,7 @@ struct StreamTask {
     drained: Pin<Box<WaitForCancellationFutureOwned>>,
     is_draining: bool,
     rotation: Arc<Rotation>,
+    ending: DrainEnding,
     /// Set when reading has ended: the stream's final status, sent after the last response.
     end: Option<Result<(), Status>>,
 }
@@ -201,8 +217,8 @@ impl StreamTask {
             let _ = self.sender.send(Ok(std::mem::take(&mut self.batch)));
         }
         if self.running.is_empty() && (self.is_draining || self.end.is_some()) {
-            let end = self.end.take().unwrap_or_else(|| Err(status::draining()));
-            if let Err(status) = end {
+            let drained = || self.ending.stream_status();
+            if let Some(status) = self.end.take().map_or_else(drained, Result::err) {
                 let _ = self.sender.send(Err(status));
             }
             return Poll::Ready(());
@@ -290,7 +306,10 @@ impl StreamTask {
             _ => message.encoded_len(),
         };
         self.flow.record_request(bytes);
-        let part = self.call.as_ref().map(trace::Call::part);
+        let part = self.call.as_ref().map(|stream| {
+            let (parent, state) = (&message.traceparent, &message.tracestate);
+            stream.pipelined(unary_method(&message), parent.as_deref(), state.as_deref())
+        });
         let parsed = match self.is_draining {
             true => Err(Failure::Draining),
             false => convert::pipeline::call(message, running.is_some()),
@@ -315,7 +334,11 @@ impl StreamTask {
                 self.start(request_id, bytes, call, context, part);
             }
             Err(failure) => {
-                let refuse = || failed(&status::from_failure(failure));
+                let refuse = || {
+                    let status = status::from_failure(failure);
+                    SpanEnd::new().failed(&status);
+                    failed(&status)
+                };
                 let outcome = match part {
                     Some(part) => part.during(refuse),
                     None => refuse(),
@@ -464,11 +487,48 @@ impl Operation {
         outcome: fn(M::Response) -> Outcome,
     ) -> CallFuture {
         Box::pin(trace::in_call(self.part, async move {
+            let mut end = SpanEnd::new();
             match unary::handle(&mut request, &self.coordinator, &self.context).await {
-                Ok((response, grant)) => (outcome(response), grant),
-                Err(status) => (failed(&status), None),
+                Ok((response, grant)) => {
+                    end.code = Code::Ok;
+                    (outcome(response), grant)
+                }
+                Err(status) => {
+                    end.failed(&status);
+                    (failed(&status), None)
+                }
             }
         }))
+    }
+}
+
+/// Records the current call's status on its span when dropped, which includes a cancellation.
+struct SpanEnd {
+    call: Option<trace::Call>,
+    code: Code,
+}
+
+impl SpanEnd {
+    fn new() -> Self {
+        let (call, code) = (trace::Call::sampled(), Code::Cancelled);
+        Self { call, code }
+    }
+
+    /// A drain is routine, as for a resumable unary call.
+    fn failed(mut self, status: &Status) {
+        let reason = self.call.as_ref().and_then(|call| call.notes().reason());
+        self.code = match reason {
+            Some(status::DRAINING) => Code::Ok,
+            _ => status.code(),
+        };
+    }
+}
+
+impl Drop for SpanEnd {
+    fn drop(&mut self) {
+        if let Some(call) = &self.call {
+            record_status(call, self.code);
+        }
     }
 }
 

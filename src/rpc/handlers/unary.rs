@@ -9,11 +9,12 @@ use crate::coordinator::{
     CallTime, Coordinator, Grant, GrantName, LedgerHolder, ResponseCapacity, Verdict,
 };
 use crate::domain::failure::Failure;
+use crate::domain::lock::WatchLock;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
 use crate::rpc::extensions::{RequestContext, RequestMemory, UploadPermit};
 use crate::rpc::methods::{Policy, Priority, Quota, waits};
 use crate::rpc::middleware::authorization::admit;
-use crate::rpc::rotation::CallRotation;
+use crate::rpc::rotation::{CallRotation, DrainEnding};
 use crate::rpc::{backlog::Backlog, expansion::header_memory, pacing, shedding, status};
 use claimlock_client::internal::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
@@ -449,8 +450,21 @@ impl UnaryRequest for WatchLockRequest {
         let interrupt = context.interrupt(self.wait);
         let time = context.call_time(limit, interrupt.as_ref());
         let watch = limit.map_failure(convert::locks::watch(take(self), coordinator.limits()))?;
-        let pending = pin!(coordinator.watch_lock(watch, time));
-        let holder = limit.map_failure(context.run_interruptible(interrupt, pending).await)?;
+        let current = WatchLock {
+            id: watch.id.clone(),
+            wait: Duration::ZERO,
+            ..watch
+        };
+        let pending = pin!(coordinator.watch_lock(watch, time.clone()));
+        let mut result = context.run_interruptible(interrupt, pending).await;
+        // During a shutdown, the client would repeat the watch without a pause.
+        let ending = context.rotation.as_ref().map(|rotation| rotation.ending);
+        let ends_ok = ending == Some(DrainEnding::Ok) && !context.drain.is_cancelled();
+        if ends_ok && matches!(result, Err(Failure::Draining)) {
+            let limit = limit.at.min(Instant::now() + coordinator.lock_timeout());
+            result = Box::pin(coordinator.watch_lock(current, CallTime { limit, ..time })).await;
+        }
+        let holder = limit.map_failure(result)?;
         let holder = holder.map(convert::locks::to_holder);
         Ok((WatchLockResponse { holder }, None))
     }

@@ -5,7 +5,7 @@ use crate::log_throttle::LogThrottle;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};
 use crate::rpc::methods::AuthRequirement;
 use crate::rpc::{rotation, status};
-use crate::trace::{Call, REFUSALS, RequestInfo};
+use crate::trace::{self, Call, REFUSALS, RequestInfo};
 use http::{HeaderMap, Request};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -60,10 +60,12 @@ impl Observer {
         let header = |name: &str| request.headers().get(name)?.to_str().ok();
         let host = header("host").and_then(|host| host.parse().ok());
         let authority = request.uri().authority().or(host.as_ref());
+        let traceparent = header("traceparent");
+        let tracestate = traceparent.map(|_| trace::tracestate(request.headers()));
         let call = Call::begin(RequestInfo {
             method: method.name(),
-            traceparent: header("traceparent"),
-            tracestate: header("tracestate"),
+            traceparent,
+            tracestate: tracestate.as_deref(),
             server: authority.map(|server| (server.host(), server.port_u16())),
             peer,
             credential: caller.and_then(Caller::credential),
@@ -132,7 +134,7 @@ impl Observation {
         }
         self.method
             .handled(Code(code.into()), self.started.elapsed());
-        self.call.record_status(code_name(code), is_failure(code));
+        record_status(&self.call, code);
         match code {
             GrpcCode::Ok => {}
             // A cancellation is not a rejection, so log it only at debug level.
@@ -141,6 +143,7 @@ impl Observation {
                     target: REFUSALS,
                     method = self.method.name(),
                     trace_id = self.call.trace_id().map(tracing::field::display),
+                    span_id = self.call.span_id(),
                     "client disconnected"
                 );
             }
@@ -150,6 +153,11 @@ impl Observation {
             }
         }
     }
+}
+
+/// Records a call's final status on its span.
+pub(in crate::rpc) fn record_status(call: &Call, code: GrpcCode) {
+    call.record_status(code_name(code), is_failure(code));
 }
 
 /// Logs the failure of one stream message, unless it has already been logged or is only a drain.
@@ -183,6 +191,7 @@ fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogThrottl
         subject = notes.subject(),
         credential = call.credential(),
         trace_id = call.trace_id().map(tracing::field::display),
+        span_id = call.span_id(),
         left_out = (left_out > 0).then_some(left_out),
         "call failed"
     );

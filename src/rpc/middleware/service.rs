@@ -12,7 +12,7 @@ use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::extensions::{HandlesDrain, RequestContext};
 use crate::rpc::graceful_shutdown::GracefulShutdown;
 use crate::rpc::methods::AuthRequirement;
-use crate::rpc::rotation::{CallRotation, Rotation, is_resumable};
+use crate::rpc::rotation::{CallRotation, DrainEnding, Rotation, is_resumable};
 use crate::rpc::shedding;
 use crate::rpc::status;
 use http::{Request, Response};
@@ -117,7 +117,9 @@ where
             return self.refuse(|| refusal.status(), observation);
         }
         let reader = (requirement == AuthRequirement::ReadRole).then(|| caller.clone());
+        let ending = DrainEnding::of(&request);
         let rotation = CallRotation {
+            ending,
             connection: self.rotation.clone(),
             is_resumable: is_resumable(request.headers()),
         };
@@ -148,7 +150,7 @@ where
             if code(response.headers()) == Some(Code::Unavailable) {
                 rotation.record_unavailable();
             }
-            let response = translate_codec_error(response);
+            let response = ending.response(translate_codec_error(response));
             Ok(ResponseBody::wrap(response, shutdown, observation, reader))
         }))
     }

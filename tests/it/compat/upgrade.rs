@@ -414,13 +414,23 @@ fn released_script(family: &str, name: &str) -> String {
     claimlock::store::in_bunches(&script)
 }
 
-/// A current script, without the index of open claims, the mark for a late call and the waiter's name.
+/// A current script, without the index of open claims, the mark for a late call, the waiter's name and
+/// the holders that it returns for tracing.
 fn without_additions(family: &str, name: &str) -> String {
-    let script = crate::support::scripts::assemble(family, name);
-    let script = script.replace("redis.pcall('ZADD',", "select(1,");
-    let script = script.replace("max_holders, ARGV[6]}", "max_holders}");
-    let script = script.replace("mode, 0, holder}", "mode, 0}");
-    script.replace("r[LEDGER], r[LATE_CALL] =", "local _ =")
+    let mut script = crate::support::scripts::assemble(family, name);
+    for (addition, released) in [
+        ("redis.pcall('ZADD',", "select(1,"),
+        ("max_holders, ARGV[6]}", "max_holders}"),
+        ("mode, 0, holder}", "mode, 0}"),
+        ("r[LEDGER], r[LATE_CALL] =", "local _ ="),
+        ("reply[11], reply[12], reply[13] =", "local _ ="),
+        ("r[LEASE_END], r[ORIGIN], r[HOLDER]}", "r[LEASE_END]}"),
+        ("r[ORIGIN], r[HOLDER]}", "r[ORIGIN]}"),
+        ("r[HOLDER], r[ORIGIN]}", "r[HOLDER]}"),
+    ] {
+        script = script.replace(addition, released);
+    }
+    script
 }
 
 #[tokio::test]

@@ -18,6 +18,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 const REFUSALS: &str = "claimlock::refusals";
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+const SPAN: &str = "b7ad6b7169203331";
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 /// printf '%s\0%s\0%s' default '' k | sha256sum | cut -c 1-16
 const HASH_OF_K: &str = "88c743657f18ecc6";
@@ -43,6 +44,7 @@ fn refusals(logs: &Logs) -> Vec<Value> {
 /// A traced INFO event with these fields, except the empty ones.
 fn event(mut fields: Value) -> Value {
     (fields["level"], fields["trace_id"]) = ("INFO".into(), TRACE.into());
+    fields["span_id"] = SPAN.into();
     fields.as_object_mut().unwrap().retain(|_, v| v != "");
     fields
 }
@@ -152,7 +154,7 @@ async fn store_timeout_has_a_cause() {
     let lines = refusals(&logs);
     let cause = lines[0]["cause"].as_str().unwrap();
     assert_ne!(cause, "");
-    let line = json!({"level": "WARN", "cause": cause, "subject": HASH_OF_K, "trace_id": TRACE});
+    let line = json!({"level": "WARN", "cause": cause, "subject": HASH_OF_K, "trace_id": TRACE, "span_id": SPAN});
     assert_eq!(lines, [line]);
     assert_eq!(logs.of("claimlock::rpc::status"), [""; 0]);
 }

@@ -1,7 +1,8 @@
 //! How the server moves clients to other instances: at `--max-stream-duration`, and when it loses a store.
 
+use crate::support::calls::watch_lock;
 use crate::support::failures::error_details;
-use crate::support::leases::{hold_lock, wait_for_queue, waiting_lock};
+use crate::support::leases::{hold_claim, hold_lock, wait_for_queue, waiting_claim, waiting_lock};
 use crate::support::metrics::{Scrape, handled};
 use crate::support::outcome::Request as _;
 use crate::support::proxy::{Mode, Proxy, Upstream};
@@ -10,6 +11,7 @@ use crate::support::service::{Coordination, Service, counting_client, http_statu
 use crate::support::stream::{Stream, assert_draining};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
 use claimlock::config::Settings;
+use claimlock_client::internal::proto::keep_alive_response::Outcome as StreamOutcome;
 use hyper_util::rt::TokioIo;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -79,6 +81,46 @@ async fn only_resumable_calls_are_rotated() {
     f.call(release("r", "b")).await.released();
     second.await.unwrap().unwrap().acquired();
     assert_eq!(acquisitions("Unavailable").await, 0.0);
+}
+
+#[tokio::test]
+async fn rotation_ends_with_ok_on_request() {
+    fn drain_ok<T>(message: T) -> Request<T> {
+        let (mut request, value) = (resumable(message), "true".parse().unwrap());
+        request.metadata_mut().insert("claimlock-drain-ok", value);
+        request
+    }
+    let mut settings = patient();
+    settings.max_stream_duration = Some(Duration::from_secs(1));
+    let f = Fixture::with(Backend::Redis, settings).await;
+    let (lease, _) = (hold_lock(&f, "r").await, hold_claim(&f, "k").await);
+    let token = f.get_lock("r").await.unwrap().fencing_token;
+    let mut stream = Stream::with_metadata(&f.client(), drain_ok(()))
+        .await
+        .unwrap();
+    stream.renew_until_close(&lease).await;
+    let [mut a, mut b, mut c, mut d] = [(); 4].map(|()| f.client());
+    let (lock, claim, watch, pipeline) = tokio::try_join!(
+        a.acquire_lock(drain_ok(waiting_lock("r", "b"))),
+        b.claim(drain_ok(waiting_claim("k", "b"))),
+        c.watch_lock(drain_ok(watch_lock("r", token, Duration::from_secs(60)))),
+        d.pipeline(drain_ok(tokio_stream::pending())),
+    )
+    .unwrap();
+    assert_eq!(
+        (lock.into_inner().outcome, claim.into_inner().outcome),
+        (None, None)
+    );
+    assert_eq!(watch.into_inner().holder.unwrap().fencing_token, token);
+    assert_eq!(pipeline.into_inner().message().await.unwrap(), None);
+    assert!(matches!(
+        stream.next().await.outcome,
+        Some(StreamOutcome::Draining(_))
+    ));
+    assert_eq!(stream.try_next().await.unwrap(), None);
+    // The lease and the queue position have survived.
+    assert_eq!(f.holders("r").await, ["holder a"]);
+    wait_for_queue(&f, "r", 1).await;
 }
 
 #[behaviour(locks)]

@@ -1,16 +1,19 @@
 //! The spans that the server exports.
 
+mod conflicts;
 mod exporter;
+mod gateway;
 
 use crate::support::builders::*;
 use crate::support::calls::{Clients, force_release};
 use crate::support::canaries::{self, send_canaries};
 use crate::support::claims::{HOUR, strict_claim};
 use crate::support::collector::{Collector, ExportedSpan, PROTOCOLS};
+use crate::support::pipeline::{Pipeline, Pipelined as _, pipeline_request};
 use crate::support::program::Program;
 use crate::support::raw::{Raw, Sent};
 use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::requests::{acquire, claim, complete};
+use crate::support::requests::{acquire, claim, complete, token};
 use crate::support::shell::Shell;
 use crate::support::stream::{Stream, keep, lock_ref};
 use crate::support::{Backend, Fixture, eventually};
@@ -22,6 +25,8 @@ const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const SPAN: &str = "b7ad6b7169203331";
 const CLAIM: &str = "claimlock.v1.CoordinationService/Claim";
 const OUTCOME: &str = "claimlock.outcome";
+const TOKEN: &str = "claimlock.fencing_token";
+const REASON: &str = "claimlock.error_reason";
 const SAMPLED: &str = "01";
 const UNSAMPLED: &str = "00";
 
@@ -30,7 +35,8 @@ fn traced<T>(message: T, flags: &str) -> tonic::Request<T> {
     let traceparent = format!("00-{TRACE}-{SPAN}-{flags}");
     let metadata = request.metadata_mut();
     metadata.insert("traceparent", traceparent.parse().unwrap());
-    metadata.insert("tracestate", "vendor=test".parse().unwrap());
+    metadata.append("tracestate", "vendor=test".parse().unwrap());
+    metadata.append("tracestate", "other=1, vendor=again".parse().unwrap());
     request
 }
 
@@ -58,19 +64,34 @@ fn assert_attributes(span: &ExportedSpan, expected: &[(&str, &str)]) {
 
 #[tokio::test]
 async fn server_span_with_script_child() {
-    for protocol in PROTOCOLS {
+    for (protocol, is_pipelined) in PROTOCOLS.into_iter().zip([false, true]) {
         let (_redis, collector, server) = setup(protocol, &[]).await;
-        let request = traced(claim("k", "a"), SAMPLED);
-        server.coordination().await.claim(request).await.unwrap();
+        let mut client = server.coordination().await;
+        if is_pipelined {
+            let mut request = pipeline_request(1, claim("k", "a").into_call());
+            request.traceparent = Some(format!("00-{TRACE}-{SPAN}-{SAMPLED}"));
+            request.tracestate = Some("vendor=test,other=1".to_owned());
+            Pipeline::open(&client)
+                .await
+                .call_raw(request)
+                .await
+                .unwrap();
+        } else {
+            client
+                .claim(traced(claim("k", "a"), SAMPLED))
+                .await
+                .unwrap();
+        }
         let (call, children) = collector.trace("rpc.method", CLAIM).await;
         assert_eq!(call.span.name, CLAIM);
         assert_eq!([call.trace_id(), call.parent_id()], [TRACE, SPAN]);
-        assert_eq!(call.span.trace_state, "vendor=test");
+        assert_eq!(call.span.trace_state, "vendor=test,other=1");
         assert_eq!(call.status(), (0, None));
         for attribute in &call.span.attributes {
+            let is_number = attribute.key.ends_with(".port") || attribute.key == TOKEN;
             match attribute.value.clone().and_then(|any| any.value) {
-                Some(Value::IntValue(_)) if attribute.key.ends_with(".port") => {}
-                Some(Value::StringValue(_)) if !attribute.key.ends_with(".port") => {}
+                Some(Value::IntValue(_)) if is_number => {}
+                Some(Value::StringValue(_)) if !is_number => {}
                 _ => panic!("wrong type: {attribute:?}"),
             }
         }
@@ -87,6 +108,7 @@ async fn server_span_with_script_child() {
             ("network.peer.port", peer_port),
             ("claimlock.tenant", "default"),
             (OUTCOME, "claimed"),
+            (TOKEN, &call.attributes[TOKEN]),
         ];
         assert_attributes(&call, &expected);
         assert_eq!(call.resource["service.name"], "claimlock");
@@ -185,7 +207,7 @@ async fn replay_links_to_the_original_claim() {
 }
 
 #[tokio::test]
-async fn claim_stores_its_trace_id() {
+async fn grant_stores_its_trace_id() {
     let f = Fixture::start(Backend::Redis).await;
     let collector = Collector::start("grpc").await;
     let server = serve(&f.redis, &collector, &[]).await;
@@ -205,13 +227,22 @@ async fn claim_stores_its_trace_id() {
     ] {
         assert_eq!(f.get_claim(key).await.unwrap().trace_id, trace_id, "{key}");
     }
+    let no_exporter = traced(acquire("no-exporter", "a"), SAMPLED);
+    f.client().acquire_lock(no_exporter).await.unwrap();
+    f.call(acquire("untraced", "a")).await.acquired();
+    for (resource, trace_id) in [("no-exporter", Some(TRACE)), ("untraced", None)] {
+        f.call(renew_for(resource, "a", HOUR)).await.renewed();
+        let lock = f.get_lock(resource).await.unwrap();
+        assert_eq!(lock.holders[0].trace_id.as_deref(), trace_id);
+    }
 }
 
 #[tokio::test]
 async fn only_server_faults_are_errors() {
     let (redis, collector, server) = setup("grpc", &[("CLAIMLOCK_STORE_TIMEOUT", "1s")]).await;
     let (mut client, raw) = (server.coordination().await, Raw::at(server.grpc).await);
-    client.claim(claim("", "a")).await.unwrap_err();
+    let pipeline = Pipeline::open(&client).await;
+    pipeline.try_call(claim("", "a")).await.unwrap_err();
     raw.call("Unclaim", &[], Sent::nothing()).await;
     redis.stop_process();
     client.claim(claim("k", "a")).await.unwrap_err();
@@ -219,11 +250,13 @@ async fn only_server_faults_are_errors() {
     let with_code = |code| collector.trace("rpc.response.status_code", code);
     let (invalid, children) = with_code("INVALID_ARGUMENT").await;
     assert_eq!((invalid.status(), children.len()), ((0, None), 0));
+    assert_eq!(invalid.attribute(REASON), Some("INVALID_FIELD"));
     let (unknown, _) = with_code("UNIMPLEMENTED").await;
     assert_eq!((&*unknown.span.name, unknown.status().0), ("_OTHER", 2));
     assert_eq!(unknown.attribute("rpc.method"), Some("_OTHER"));
     let (failed, children) = with_code("UNAVAILABLE").await;
     assert_eq!(failed.status(), (2, Some("UNAVAILABLE")));
+    assert_eq!(failed.attribute(REASON), Some("STORE_UNAVAILABLE"));
     assert_eq!(children.last().unwrap().status(), (2, Some("timeout")));
 }
 
@@ -306,13 +339,13 @@ async fn identifiers_on_request() {
         collector.trace(&format!("claimlock.{name}"), value).await;
     }
     for text in collector.spans().iter().map(|span| format!("{span:?}")) {
-        assert!(!text.contains("ZZholderZZ"), "a token is in {text}");
+        assert!(!text.contains(&token("ZZholderZZ")), "a token is in {text}");
     }
 }
 
 #[tokio::test]
 async fn lease_lost_on_a_stream_is_in_the_holders_trace() {
-    let (_redis, collector, mut server) = setup("grpc", &[]).await;
+    let (redis, collector, mut server) = setup("grpc", &[]).await;
     let mut clients = Clients::at(server.grpc).await;
     let mut stream = Stream::open(&server.coordination().await).await;
     // The stream is notified of the first loss, and finds the second when it renews.
@@ -323,8 +356,11 @@ async fn lease_lost_on_a_stream_is_in_the_holders_trace() {
     for resource in ["notified", "kept", "kept"] {
         stream.renew(&lock_ref(resource, "a")).await;
     }
+    // An instance that exports nothing ends them, so that only the stream can record the losses.
+    let other = Program::ready(&redis.url(), &[]).await;
     for resource in ["notified", "found"] {
-        clients.call(force_release(resource)).await.unwrap();
+        let operator = Clients::at(other.grpc).await;
+        operator.call(force_release(resource)).await.unwrap();
     }
     stream.next_lost().await;
     let outcome = stream.call(keep(&lock_ref("found", "a"))).await;

@@ -67,8 +67,8 @@ calls! {
 pub fn pipeline_request(request_id: i64, call: Call) -> PipelineRequest {
     PipelineRequest {
         request_id,
-        timeout: None,
         call: Some(call),
+        ..PipelineRequest::default()
     }
 }
 
@@ -206,11 +206,14 @@ impl<C: Pipelined> Sent<C> {
     }
 }
 
-/// The status of the equivalent unary RPC, without its field violations.
+/// The status of the equivalent unary RPC.
 pub fn as_status(error: CallError) -> Status {
     let mut details = ErrorDetails::with_error_info(error.reason, "claimlock", []);
     if let Some(delay) = error.retry_after {
         details.set_retry_info(Some(delay.try_into().unwrap()));
+    }
+    for invalid in error.invalid_fields.into_iter().flat_map(|it| it.fields) {
+        details.add_bad_request_violation(invalid.field, invalid.description);
     }
     Status::with_error_details(Code::from_i32(error.code), error.message, details)
 }

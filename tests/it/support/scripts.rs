@@ -261,7 +261,7 @@ impl Return {
         }
     }
 
-    /// An array must have the documented length, unless the header uses `...`.
+    /// A reply or an array must have the documented length, unless the header uses `...`.
     fn describes(&self, kind: &str, fields: &[Value]) -> bool {
         let matches = |(documented, value): (&String, &Value)| match documented.strip_prefix('{') {
             None => true,
@@ -271,8 +271,10 @@ impl Return {
                 matches!(value, Value::Array(values) if values.len() == length)
             }
         };
+        let may_go_on = self.fields.last().is_some_and(|last| last == "...");
+        let required = self.fields.len() - usize::from(may_go_on);
         self.kind == kind
-            && self.fields.len() == fields.len()
+            && (fields.len() == required || may_go_on && fields.len() > required)
             && self.fields.iter().zip(fields).all(matches)
     }
 

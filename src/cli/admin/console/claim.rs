@@ -86,8 +86,6 @@ fn step_actions(context: &Context<'_>, history: &History) -> Markup {
 
 fn details(context: &Context<'_>, claim: &Claim, history: Option<&History>) -> Markup {
     let (info, actions) = (&claim.info, Action::for_claim(context, claim));
-    let is_traced = u128::from_str_radix(&info.trace_id, 16).is_ok();
-    let trace_url = context.console.trace_url.as_ref().filter(|_| is_traced);
     let is_in_timeline = |name: &str| name.ends_with(" at") || name.ends_with(" left");
     let is_unset = |name: &str| name.starts_with("response") && info.completed_at.is_none();
     html! {
@@ -109,10 +107,7 @@ fn details(context: &Context<'_>, claim: &Claim, history: Option<&History>) -> M
                 dl {
                     @for (name, value) in fields(info).iter().filter(|field| !is_in_timeline(field.0) && !is_unset(field.0)) {
                         dt { (name) }
-                        dd { @match trace_url.filter(|_| *name == "trace id") {
-                            Some(url) => a href=(url.replace("{trace_id}", value)) rel="noreferrer" { (value) },
-                            None => (value),
-                        } }
+                        dd { @if *name == "trace id" { (view::trace_id(context, value)) } @else { (value) } }
                     }
                 }
                 (provider_ids(context, claim))

@@ -84,7 +84,9 @@ fn holders(context: &Context<'_>, locks: &[LockInfo]) -> Markup {
                 @let item = Item::lock(lock, holder);
                 tr {
                     td { .cell { @if selects { (view::checkbox(&item)) } (view::name("lock", &item)) } }
-                    td { (text(&holder.holder)) small { (mode(holder.mode())) ", token " (holder.fencing_token) } }
+                    td { (text(&holder.holder)) small { (mode(holder.mode())) ", token " (holder.fencing_token) }
+                        @if let Some(id) = &holder.trace_id { small { "trace " (view::trace_id(context, id)) } }
+                    }
                     td { (duration(holder.held_for)) }
                     td { (duration(holder.lease_left)) }
                     td { (lock.queue_length) }

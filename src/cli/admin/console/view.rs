@@ -212,3 +212,12 @@ pub(super) fn utc(seconds: i64) -> String {
     let text = humantime::format_rfc3339_seconds(time).to_string();
     text.replace('T', " ").replace('Z', " UTC")
 }
+
+/// A trace ID, linked to `--trace-url` if that is set.
+pub(super) fn trace_id(context: &Context<'_>, id: &str) -> Markup {
+    let is_valid = u128::from_str_radix(id, 16).is_ok();
+    match context.console.trace_url.as_ref().filter(|_| is_valid) {
+        Some(url) => html! { a href=(url.replace("{trace_id}", id)) rel="noreferrer" { (id) } },
+        None => html! { (id) },
+    }
+}

@@ -133,8 +133,8 @@ impl<W: Workload> Callers<W> {
     fn send(&mut self, caller: u32, call: Call) {
         self.batch.push(PipelineRequest {
             request_id: i64::from(caller) + 1,
-            timeout: None,
             call: Some(call),
+            ..PipelineRequest::default()
         });
     }
 

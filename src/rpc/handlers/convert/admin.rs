@@ -11,6 +11,8 @@ use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
 use crate::domain::name::{ClaimId, LockId, OperatorReason, Prefix, Tenant};
 use crate::domain::page::{Page, Position};
 use crate::domain::permit::{Permit, Role, TenantFilter};
+use crate::trace::TraceId;
+use std::collections::HashMap;
 
 const DEFAULT_PAGE_SIZE: usize = 50;
 const MAX_PAGE_SIZE: i32 = 1000;
@@ -205,10 +207,17 @@ pub(in crate::rpc) fn credential(
     Ok(proto::GetCredentialResponse { roles })
 }
 
-pub(in crate::rpc) fn get_lock_response(lock: Option<LockInfo>) -> proto::GetLockResponse {
-    proto::GetLockResponse {
-        lock: lock.map(to_lock_info),
-    }
+pub(in crate::rpc) fn get_lock_response(
+    lock: Option<(LockInfo, HashMap<i64, TraceId>)>,
+) -> proto::GetLockResponse {
+    let lock = lock.map(|(lock, traces)| {
+        let mut lock = to_lock_info(lock);
+        for holder in &mut lock.holders {
+            holder.trace_id = traces.get(&holder.fencing_token).map(TraceId::to_string);
+        }
+        lock
+    });
+    proto::GetLockResponse { lock }
 }
 
 pub(in crate::rpc) fn list_locks(

@@ -137,6 +137,7 @@ pub(in crate::rpc) fn to_holder(holder: HolderInfo) -> proto::LockHolder {
         mode: to_mode(holder.mode),
         held_for: to_duration(holder.held_for),
         lease_left: to_duration(holder.lease_left),
+        trace_id: None,
     }
 }
 

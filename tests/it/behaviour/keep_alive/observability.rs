@@ -11,7 +11,11 @@ const HASH_OF_R: &str = "f888de8844ee5274";
 fn refusals(logs: &Logs) -> Vec<Value> {
     let mut events = logs.of("claimlock::refusals");
     for event in &mut events {
-        for field in ["timestamp", "target", "message", "cause"] {
+        assert_eq!(
+            event["span_id"].as_str(),
+            event.get("trace_id").and(Some("b7ad6b7169203331"))
+        );
+        for field in ["timestamp", "target", "message", "cause", "span_id"] {
             event.as_object_mut().unwrap().remove(field);
         }
     }

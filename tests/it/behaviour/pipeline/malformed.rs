@@ -10,11 +10,10 @@ fn with_id(request_id: i64) -> PipelineRequest {
 
 async fn assert_rejected(pipe: &Pipeline, request: PipelineRequest, field: &str) {
     let status = pipe.call_raw(request).await.unwrap_err();
-    assert!(status.message().contains(field), "{field}: {status:?}");
     assert_eq!(
         error_details(&status),
-        invalid("INVALID_FIELD", &[]),
-        "{field}"
+        invalid("INVALID_FIELD", &[field]),
+        "{status:?}"
     );
 }
 
@@ -32,8 +31,8 @@ async fn invalid_fields() {
         (with_id(0), "request_id"),
         (with_id(-1), "request_id"),
         (with_timeout(0, 0), "timeout"),
-        (with_timeout(-1, 0), "duration"),
-        (with_timeout(1, -1), "duration"),
+        (with_timeout(-1, 0), "timeout"),
+        (with_timeout(1, -1), "timeout"),
         (with_call(None), "call"),
         (with_call(Some(claim("", "a").into_call())), "key"),
     ] {

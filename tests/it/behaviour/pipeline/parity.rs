@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::support::claims::save;
-use crate::support::failures::ErrorDetails;
 use crate::support::pipeline::unary;
 use AbandonEffect::{None as NoEffect, Unknown};
 use serde_json::Value;
@@ -33,15 +32,7 @@ fn describe(result: Result<CallResult, Status>) -> String {
             mask(&mut value);
             value.to_string()
         }
-        Err(status) => {
-            // A stream names the invalid fields only in the message.
-            let fields = Vec::new();
-            let error = ErrorDetails {
-                fields,
-                ..error_details(&status)
-            };
-            format!("{error:?} {}", status.message())
-        }
+        Err(status) => format!("{:?} {}", error_details(&status), status.message()),
     }
 }
 

@@ -68,6 +68,7 @@ impl Caller {
                     request_id: 1,
                     timeout: proto_duration(timeout),
                     call: Some(call),
+                    ..PipelineRequest::default()
                 };
                 ("Pipeline", request.encode_to_vec())
             }

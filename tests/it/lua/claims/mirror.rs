@@ -171,7 +171,7 @@ async fn possible_change_is_a_cache_miss() {
     either.arguments.push("print".to_owned());
     s.check(either, "in_flight ..").await;
     s.advance(61);
-    s.check(peek("b"), "ask").await;
+    s.check(peek("b"), "ask 1 trace holder").await;
 
     let tightened = in_flight(8).with(|row| (row.is_strict, row.was_lax) = (true, true));
     cache(&mut s, tightened).await;
@@ -252,9 +252,9 @@ async fn delay_does_not_extend_lease() {
     let mut s = Runner::start().await;
     s.freeze();
     cache(&mut s, in_flight(7).with(|row| row.age = 61_000_000)).await;
-    s.check(peek("b"), "ask").await;
+    s.check(peek("b"), "ask 1 trace holder").await;
     cache(&mut s, in_flight(8).with(|row| row.age = 59_000_000)).await;
-    let reply = s.check(peek("b"), "in_flight _ _ _ _ 8 ..").await;
+    let reply = s.check(peek("b"), "in_flight _ _ _ _ _ 8").await;
     assert!(number(&reply, 0) - reply.now <= 1_000_000, "{reply:?}");
 }
 

@@ -29,16 +29,16 @@ async fn claim_replies() {
     s.run(checkpoint("a", "half")).await;
     let held = format!("claimed 1 {now} 1 {end} 0 half ..");
     s.check(claim("a").lease(1), &held).await;
-    let in_flight = format!("in_flight {end} 1 {now} holder");
+    let in_flight = format!("in_flight {end} 1 {now} holder trace");
     s.check(claim("b"), &in_flight).await;
-    let mismatch = "mismatch operation print trace";
+    let mismatch = "mismatch operation print trace holder";
     s.check(claim("b").other_request(), mismatch).await;
 
     s.advance(60);
     s.check(claim("b"), "claimed 0 _ 2 _ 1 half ..").await;
     s.advance(60);
     let now = s.now().await;
-    let uncertain = format!("uncertain {now} 2 half holder");
+    let uncertain = format!("uncertain {now} 2 half holder trace");
     s.check(claim("c").strict(), &uncertain).await;
 
     // The key is retained for 60 s and the response for 30 s.
@@ -82,7 +82,7 @@ async fn complete_replies() {
     s.check(valid, completed).await;
     let replay = format!("replay 1 done {now} {expiry} 7 ''");
     s.check(claim("b"), &replay).await;
-    let mismatch = "mismatch '' print ''";
+    let mismatch = "mismatch '' print '' ''";
     s.check(claim("b").other_request(), mismatch).await;
 
     s.key = "spent";

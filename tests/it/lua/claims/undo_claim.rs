@@ -109,7 +109,7 @@ async fn takeover_can_be_repeated() {
     s.run(checkpoint("a", "half")).await;
     s.advance(60);
     let undone = grant_and_undo(&mut s, claim("b")).await;
-    let mismatch = "mismatch operation print trace";
+    let mismatch = "mismatch operation print trace holder";
     s.check(claim("c").other_request(), mismatch).await;
     let takeover = s.check(claim("b"), "claimed 0 _ 2 _ 1 half ..").await;
     assert!(number(&takeover, 1) > undone);

@@ -29,7 +29,10 @@ fn watch(instance: &str) -> Call {
 async fn watch_replies() {
     let mut s = Runner::start().await;
     s.check_read_only(watch("one"), "ended").await;
-    let in_flight = format!("in_flight {}", number(&s.run(claim("a")).await, 3));
+    let in_flight = format!(
+        "in_flight {} trace holder",
+        number(&s.run(claim("a")).await, 3)
+    );
     s.check_late(watch("one")).await;
     s.check(watch("one"), &in_flight).await;
     s.advance(60);
@@ -63,7 +66,7 @@ async fn every_ending_notifies_once() {
         s.advance(59);
         wait_at(&mut s, "one", "b").await;
         wait_at(&mut s, "one", "c").await;
-        s.check(watch("two"), "in_flight _").await;
+        s.check(watch("two"), "in_flight ..").await;
         assert_eq!(one.take_new().await, NOTHING, "{key}");
         if ending.script == "resolve_claim" {
             s.advance(1);
@@ -116,10 +119,10 @@ async fn subscription_is_rarely_rewritten() {
     wait_at(&mut s, "one", "b").await;
     let before = s.redis.dump().await;
     wait_at(&mut s, "one", "b").await;
-    s.check(watch("one"), "in_flight _").await;
+    s.check(watch("one"), "in_flight ..").await;
     assert_eq!(s.redis.dump().await, before);
     s.advance(SUBSCRIPTION / 2);
-    s.check(watch("one"), "in_flight _").await;
+    s.check(watch("one"), "in_flight ..").await;
     assert_ne!(s.redis.dump().await, before);
 }
 

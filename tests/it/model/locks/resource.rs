@@ -91,6 +91,7 @@ impl Resource {
             mode: mode(&grant.request).into(),
             held_for: duration(self.now - grant.acquired),
             lease_left: duration(grant.lease_end - self.now),
+            trace_id: None,
         })
         .collect()
     }

@@ -2,13 +2,15 @@
 
 use super::*;
 use crate::support::certificates::{TlsProxy, certificates, self_signed};
+use crate::support::metrics::Scrape;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::shell::{ClosedPort, assert_contains};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// The level and target of the log line for a failed export.
-const EXPORT_FAILED: &str = "WARN claimlock::trace";
+const EXPORT_FAILED: &str = "WARN claimlock::trace::export: span export failed";
 
 async fn claim_once(redis: &RedisServer, collector: &Collector, more: &[(&str, &str)]) -> Program {
     let server = serve(redis, collector, more).await;
@@ -179,14 +181,60 @@ async fn outage_blocks_nothing_and_logs_once() {
         assert!(start.elapsed() < Duration::from_secs(10));
         server.wait_for_log(EXPORT_FAILED).await;
         assert_eq!(server.log().matches(EXPORT_FAILED).count(), 1);
+        eventually("every span to be counted", async || {
+            let dropped = dropped_spans(&server).await;
+            (dropped[0] + dropped[1] == 200.0).then_some(())
+        })
+        .await;
         let start = Instant::now();
         server.terminate().await;
         assert!(start.elapsed() < Duration::from_secs(8));
         let log = server.log();
         let about_spans = log.lines().filter(|line| line.contains("span"));
-        assert!(about_spans.count() <= 2, "{log}");
+        assert!(about_spans.count() <= 3, "{log}");
     };
     for address in [silent.local_addr().unwrap(), closed.address] {
         futures_util::future::join_all(PROTOCOLS.map(|protocol| check(protocol, address))).await;
+    }
+}
+
+async fn dropped_spans(server: &Program) -> [f64; 2] {
+    let scrape = Scrape::at(server.http).await;
+    ["queue_full", "export_failed"].map(|reason| {
+        scrape.value(&format!(
+            "claimlock_spans_dropped_total{{reason=\"{reason}\"}}"
+        ))
+    })
+}
+
+#[tokio::test]
+async fn slow_collector() {
+    for queue in ["8", "2048"] {
+        let collector = Collector::start("http/protobuf").await;
+        let link = Proxy::start(Upstream::Tcp(collector.address));
+        let redis = RedisServer::start().await;
+        let variables = [
+            (ENDPOINT, &*format!("http://{}", link.addr())),
+            ("OTEL_BSP_MAX_QUEUE_SIZE", queue),
+        ];
+        let server = serve(&redis, &collector, &variables).await;
+        let mut client = server.coordination().await;
+        link.set(Mode::Hold).await;
+        for _ in 0..100 {
+            client.claim(claim("k", "a")).await.unwrap();
+        }
+        link.set(Mode::Pass).await;
+        let dropped = eventually("every span to be exported or counted", async || {
+            let dropped = dropped_spans(&server).await;
+            (collector.spans().len() as f64 + dropped[0] == 200.0).then_some(dropped)
+        })
+        .await;
+        let is_small = queue == "8";
+        assert_eq!((dropped[0] > 0.0, dropped[1]), (is_small, 0.0));
+        let advice = server
+            .log()
+            .matches("raise OTEL_BSP_MAX_EXPORT_BATCH_SIZE")
+            .count();
+        assert_eq!(advice, usize::from(is_small));
     }
 }
