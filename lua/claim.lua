@@ -13,7 +13,7 @@
 --   'replay', has_response, response, completed_at, expires_at, attempt, origin}: the work is done
 --   'response_lost'}: it is done, and its response is gone before its time
 --   'mismatch', operation, fingerprint, origin, holder}: the key was used for another request
---   'uncertain', since, attempt, checkpoint, holder, origin}: a holder fell silent under MARK_UNCERTAIN
+--   'uncertain', since, attempt, checkpoint, holder, origin, 1 unless abandoned}: a holder fell silent under MARK_UNCERTAIN
 --   'lost', reason}: the token is spent: RELEASED, TAKEN_OVER, FORCED, COMPLETED
 --   'late'}
 -- An origin is the call that made a grant: the sixteen bytes of its trace id and the eight of its span id, as far as it has
@@ -109,7 +109,7 @@ if state == IN_FLIGHT or state == GIVEN_UP then
     watched = service ~= '' and watch(r, service)
     answer = {now, 'in_flight', r[LEASE_END], r[ATTEMPT], r[CLAIMED_AT], r[HOLDER], r[ORIGIN]}
   elseif r[POLICY] == MARK_UNCERTAIN then
-    answer = {now, 'uncertain', r[LEASE_END], r[ATTEMPT], r[CHECKPOINT], r[HOLDER], r[ORIGIN]}
+    answer = {now, 'uncertain', r[LEASE_END], r[ATTEMPT], r[CHECKPOINT], r[HOLDER], r[ORIGIN], state == IN_FLIGHT and 1 or 0}
     -- An older server may have granted it.
     update_index(r)
   end

@@ -8,6 +8,7 @@ mod claim_waits;
 mod claims;
 mod cleanup;
 mod data_loss;
+mod holder_traces;
 mod holders;
 mod leases;
 mod locks;

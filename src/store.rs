@@ -48,7 +48,7 @@ use crate::trace::{Database, System};
 pub(crate) use activity::Activity;
 pub(crate) use cache::ExpiredHolder;
 pub use cache::{CacheLookup, CacheSubscribers};
-pub(crate) use claims::trace_takeover;
+pub(crate) use claims::trace_ended;
 use connector::Connector;
 pub use connector::{BadUrl, ConnectOptions};
 use keys::InstanceId;

@@ -140,8 +140,7 @@ end
 -- How long a holder that nobody released has held the lock.
 local function held_for(h) return math.max(0, math.min(now, h[LEASE_END]) - h[ACQUIRED_AT]) end
 
--- Adds a holder to a list for tracing (src/store/lock_traces.rs). `role` is BLOCKS, FORCED, LOST if its lease expired
--- although a stream had renewed it, or else EXPIRED.
+-- Adds a holder to a list for tracing (src/store/lock_traces.rs). `role` is BLOCKS, EXPIRED or FORCED.
 local function add_traced(list, h, role)
   local last = #list
   list[last + 1], list[last + 2], list[last + 3], list[last + 4] = h[ORIGIN] or '', h[HOLDER], h[FENCE], role
@@ -167,7 +166,7 @@ local function clear_ended(is_sampled)
     if h and h[RELEASED] == 0 then
       held[#held + 1] = held_for(h)
       tell_later(token, h)
-      if h[ORIGIN] or is_sampled then add_traced(traced, h, h[OWNED_AT] > 0 and 'LOST' or 'EXPIRED') end
+      if h[ORIGIN] or is_sampled then add_traced(traced, h, 'EXPIRED') end
       if now < h[LEASE_END] + memory then spend(token, 'L', h[LEASE_END] + memory, h[LEASE_END]) end
     end
   end

@@ -1,6 +1,7 @@
 //! Lock operations: acquire (with optional waiting), renew and release.
 
 use super::cleanup::{Cleanups, Grant, Undo, UndoTarget};
+use super::holder_traces::poll_holders;
 use super::queue::{WaitHandle, WakeReason};
 use super::report::{Report, Subject};
 use super::{CallTime, Coordinator, GrantName};
@@ -186,7 +187,7 @@ impl Acquisition {
         let wait = Duration::from_millis(self.request.wait.millis().get());
         let wait_until = self.time.wait_until(started, wait);
         let mut position: Option<QueuePosition> = None;
-        let mut last_failure = None;
+        let (mut last_failure, mut poller) = (None, None);
         loop {
             // The client may already have retried, and the retry now owns the queue position.
             if self.cancel.is_cancelled() {
@@ -202,6 +203,9 @@ impl Acquisition {
                 Ok(Attempt::Waits(new)) => {
                     // Only a quorum has not yet recorded the exact position.
                     trace::note_wait(started, new.held.queue_length.saturating_sub(1));
+                    if poller.is_none() && new.try_after.is_none() {
+                        poller = poll_holders(&self.locks, &self.request.id);
+                    }
                     waiting.set_queued(new.ticket, new.try_after);
                     position = Some(new);
                 }

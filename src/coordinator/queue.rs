@@ -1,12 +1,13 @@
 //! This instance's lock waiters. The FIFO queues are in the store; this module routes wake-ups to
 //! waiters and sends the heartbeats that keep them queued.
 
+use super::holder_traces::trace_holders;
 use crate::domain::lock::{AcquireLock, LockMode};
 use crate::domain::name::LockId;
 use crate::domain::token::{LockToken, Nonce};
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::store::{LockStore, QueueUpdate, Waiter};
-use crate::trace::{self, Call};
+use crate::trace::Call;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -22,8 +23,6 @@ const JITTER_MILLIS: u64 = 100;
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Maximum waiters per script call, to keep scripts short.
 const HEARTBEAT_BATCH_SIZE: usize = 500;
-/// As many as a refusal lists.
-const TRACED_HOLDERS: u32 = 10;
 
 /// The registry of local lock waiters. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -164,20 +163,13 @@ impl Queue {
         self.each(id, token, |entry| entry.try_at(at));
     }
 
-    /// Links sampled waiters to the current holders. A waiter makes no attempt between joining the
-    /// queue and its turn, so it would miss those who are granted the lock in the meantime.
+    /// Links the sampled ones among these waiters to the current holders.
     fn trace_holders<'a>(&self, id: &LockId, entries: impl IntoIterator<Item = &'a QueueEntry>) {
         let calls = entries.into_iter().filter_map(|entry| entry.call.clone());
-        let Some(waiters) = Call::for_waiters(calls.collect()) else {
-            return;
-        };
-        let (locks, id) = (self.0.locks.clone(), id.clone());
-        tokio::spawn(waiters.scope(async move {
-            let limit = Instant::now() + HEARTBEAT_TIMEOUT;
-            if let Ok(found) = locks.traced_holders(&id, TRACED_HOLDERS, limit).await {
-                trace::note_holders(&Vec::from_iter(found.into_iter().map(|(_, it)| it)));
-            }
-        }));
+        if let Some(waiters) = Call::for_waiters(calls.collect()) {
+            let (locks, id) = (self.0.locks.clone(), id.clone());
+            tokio::spawn(waiters.scope(async move { trace_holders(&locks, &id).await }));
+        }
     }
 
     /// Notifies a waiter that a newer request took over its position.

@@ -19,22 +19,22 @@ use crate::domain::claim::{
     ListClaims, RenewClaim, Resolution, Resolved,
 };
 use crate::domain::failure::{Failure, Tier};
-use crate::domain::lease::RenewOutcome;
+use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::page::Page;
-use crate::domain::record::Record;
+use crate::domain::record::{Record, RecordState};
 use crate::domain::token::{ClaimToken, Nonce};
 use crate::domain::uncertain::{Action, Change, IndexPage, IndexPosition, Inspected, OnExpiry};
 use crate::faults;
 use crate::ledger::{self, Ledger};
 use crate::log_throttle::LogThrottle;
 use crate::store::{
-    CacheLookup, CacheSubscribers, ExpiredHolder, Store, StreamRequest, trace_takeover,
+    CacheLookup, CacheSubscribers, ExpiredHolder, Store, StreamRequest, trace_ended,
 };
+use crate::trace::Holder;
 use recovery::{Commit, Recovery};
 use std::ops::Deref;
-use std::sync::OnceLock;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -138,7 +138,12 @@ impl Tiers {
         if let Some((attempt, holder)) = expired.get()
             && matches!(&outcome, ClaimOutcome::Claimed(new) if new.taken_over && new.attempt == attempt + 1)
         {
-            trace_takeover(&claim.id, holder.clone(), true);
+            trace_ended(&claim.id, holder.clone(), Some(LossReason::TakenOver));
+        } else if matches!(outcome, ClaimOutcome::Uncertain(_))
+            && record.state == RecordState::InFlight
+        {
+            let holder = Holder::new(record.origin.clone(), record.holder.clone());
+            trace_ended(&claim.id, holder, Some(LossReason::LeaseOver));
         }
         let subscribers = CacheSubscribers {
             waits_here: subscribe,

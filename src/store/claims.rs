@@ -95,10 +95,9 @@ impl Store {
             "uncertain" => {
                 self.activity.additions.increment();
                 let uncertain = self.uncertain(&claim.id, reply.fields())?;
-                trace::note_holders(&[Holder::new(
-                    reply.fields().bytes()?,
-                    uncertain.holder.clone(),
-                )]);
+                let holder = Holder::new(reply.fields().bytes()?, uncertain.holder.clone());
+                let reason = reply.fields().flag()?.then_some(LossReason::LeaseOver);
+                trace_ended(&claim.id, holder, reason);
                 Ok(ClaimOutcome::Uncertain(uncertain))
             }
             "lost" => Ok(ClaimOutcome::Lost(loss(&mut reply)?)),
@@ -118,7 +117,11 @@ impl Store {
         let retention_ms = u64::try_from(fields.integer()? / 1000).unwrap_or(0);
         if !fields.is_empty() {
             let replaced = Holder::new(fields.bytes()?, fields.text()?);
-            trace_takeover(&claim.id, replaced, fields.flag()?);
+            trace_ended(
+                &claim.id,
+                replaced,
+                fields.flag()?.then_some(LossReason::TakenOver),
+            );
         }
         self.saw_fence(fencing_token);
         // A takeover can inherit MARK_UNCERTAIN.
@@ -518,20 +521,20 @@ pub(super) fn in_flight(reply: &mut Reply) -> Result<InFlight, Failure> {
     Ok(in_flight)
 }
 
-/// Links the current call to the holder that it has replaced. Unless that holder had abandoned the
-/// claim, it has lost its lease.
-pub(crate) fn trace_takeover(id: &ClaimId, replaced: Holder, is_lost: bool) {
-    if is_lost {
+/// Links the current call to a holder whose lease has ended. Unless that holder had abandoned the
+/// claim, it has lost its lease for this reason.
+pub(crate) fn trace_ended(id: &ClaimId, holder: Holder, reason: Option<LossReason>) {
+    if let Some(reason) = reason {
         let (scope, key) = (id.scope.as_str(), id.key.as_str());
         let loss = Loss {
             tenant: id.tenant.as_str(),
             names: Identifiers::Claim { scope, key },
-            reason: LossReason::TakenOver.name(),
+            reason: reason.name(),
             is_error: true,
         };
-        trace::lease_ended(&replaced.origin, loss);
+        trace::lease_ended(&holder.origin, loss);
     }
-    trace::note_holders(&[replaced]);
+    trace::note_holders(&[holder]);
 }
 
 pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<ClaimInfo>, Failure> {

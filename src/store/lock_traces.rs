@@ -49,8 +49,8 @@ pub(super) fn report(id: &LockId, reply: &mut Fields, expiry: LossReason) -> Res
                 tenant: id.tenant.as_str(),
                 names: Identifiers::Lock { resource },
                 reason: reason.name(),
-                // A fixed lease may be meant to expire.
-                is_error: role != "EXPIRED",
+                // Only the holder knows whether it meant its lease to expire.
+                is_error: reason == LossReason::Forced,
             };
             trace::lease_ended(&holder.origin, loss);
         }

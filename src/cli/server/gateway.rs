@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{ArgGroup, ArgMatches, Args};
+use futures_util::FutureExt as _;
 use http::{HeaderName, HeaderValue};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -250,12 +251,16 @@ impl Gateway {
         let longest = steps
             .into_iter()
             .fold(Duration::ZERO, Duration::saturating_add);
-        server
-            .serve(socket, stop, self.drain_grace, client.finish(longest))
-            .await;
-        telemetry
-            .finish(std::time::Instant::now() + SPAN_FLUSH_TIMEOUT)
-            .await;
+        let serving = server.serve(
+            socket,
+            stop.clone(),
+            self.drain_grace,
+            client.finish(longest),
+        );
+        let (stopped, ()) = tokio::join!(stop.cancelled().map(|()| Instant::now()), serving);
+        let grace_left = self.drain_grace.saturating_sub(stopped.elapsed());
+        let limit = Instant::now() + grace_left.min(SPAN_FLUSH_TIMEOUT);
+        telemetry.finish(limit).await;
         Ok(ExitCode::SUCCESS)
     }
 }

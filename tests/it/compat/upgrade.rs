@@ -425,6 +425,7 @@ fn without_additions(family: &str, name: &str) -> String {
         ("r[LEDGER], r[LATE_CALL] =", "local _ ="),
         ("reply[11], reply[12], reply[13] =", "local _ ="),
         ("r[LEASE_END], r[ORIGIN], r[HOLDER]}", "r[LEASE_END]}"),
+        (", r[ORIGIN], state == IN_FLIGHT and 1 or 0}", "}"),
         ("r[ORIGIN], r[HOLDER]}", "r[ORIGIN]}"),
         ("r[HOLDER], r[ORIGIN]}", "r[HOLDER]}"),
     ] {

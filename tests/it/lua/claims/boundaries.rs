@@ -33,7 +33,7 @@ async fn lease() {
     assert_eq!(s.info().await[STATE], "IN_FLIGHT");
     s.freeze_at(1);
     assert_eq!(s.info().await[STATE], "LEASE_OVER");
-    let uncertain = format!("uncertain {} 1 '' holder trace", fence + 1_000_000);
+    let uncertain = format!("uncertain {} 1 '' holder trace 1", fence + 1_000_000);
     s.check(claim("b").strict(), &uncertain).await;
     s.check(resolve(fence, "complete"), "resolved ..").await;
     s.finish().await;

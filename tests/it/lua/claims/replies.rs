@@ -38,7 +38,7 @@ async fn claim_replies() {
     s.check(claim("b"), "claimed 0 _ 2 _ 1 half ..").await;
     s.advance(60);
     let now = s.now().await;
-    let uncertain = format!("uncertain {now} 2 half holder trace");
+    let uncertain = format!("uncertain {now} 2 half holder trace 1");
     s.check(claim("c").strict(), &uncertain).await;
 
     // The key is retained for 60 s and the response for 30 s.

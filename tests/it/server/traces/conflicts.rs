@@ -143,6 +143,11 @@ async fn waiter_names_the_holder_that_blocked_it_longest() {
         .acquire_lock(in_trace(2, long_lock("r", "x")))
         .await
         .unwrap();
+    let shown = Shell::new(p.f.service.grpc).stdout(0, "locks get r").await;
+    assert!(
+        shown.contains(&format!("{token}  {}", trace_id(1))),
+        "{shown}"
+    );
     let mut waiters = Vec::new();
     for (trace, instance, name) in [(3, 0, "b"), (4, 1, "c"), (5, 0, "d")] {
         let mut client = p.on(instance);
@@ -152,13 +157,8 @@ async fn waiter_names_the_holder_that_blocked_it_longest() {
         ));
         wait_for_queue(&p.f, "r", waiters.len()).await;
     }
-    let shown = Shell::new(p.f.service.grpc).stdout(0, "locks get r").await;
-    assert!(
-        shown.contains(&format!("{token}  {}", trace_id(1))),
-        "{shown}"
-    );
     // The last waiter is not first in the queue while b holds the lock, so it makes no attempt.
-    for (waiter, (name, hold)) in waiters.into_iter().zip([("a", 0), ("b", 4000), ("c", 500)]) {
+    for (waiter, (name, hold)) in waiters.into_iter().zip([("a", 0), ("b", 600), ("c", 200)]) {
         tokio::time::sleep(ms(hold)).await;
         p.f.call(release("r", name)).await.released();
         waiter.await.unwrap().unwrap();
@@ -181,7 +181,7 @@ async fn waiter_names_the_holder_that_blocked_it_longest() {
         (3, Some(2))
     );
     let duration = (last.span.end_time_unix_nano - last.span.start_time_unix_nano) / 1_000_000;
-    assert!((4400..=duration).contains(&number(&last, "waited_ms").unwrap().cast_unsigned()));
+    assert!((800..=duration).contains(&number(&last, "waited_ms").unwrap().cast_unsigned()));
     assert_eq!(p.losses().await, [""; 0]);
 }
 
@@ -190,7 +190,7 @@ async fn ended_locks() {
     let mut p = Pair::start(Backend::Redis).await;
     let locks = [
         (1, "fixed"),
-        (2, "streamed"),
+        (2, "left"),
         (3, "delayed"),
         (4, "forced"),
         (5, "released"),
@@ -205,7 +205,7 @@ async fn ended_locks() {
         p.on(0).acquire_lock(in_trace(trace, lock)).await.unwrap();
     }
     let mut stream = Stream::open(&p.f.client()).await;
-    stream.renew(&lock_ref("streamed", "a")).await;
+    stream.renew(&lock_ref("left", "a")).await;
     p.f.elapse(secs(61)).await;
     p.on(0)
         .release_lock(release("released", "a"))
@@ -241,7 +241,7 @@ async fn ended_locks() {
     assert_eq!(late.attribute("claimlock.loss_reason"), Some("lease_over"));
     for (trace, reason, is_error) in [
         (1, "taken_over", false),
-        (2, "taken_over", true),
+        (2, "taken_over", false),
         (3, "lease_over", true),
         (4, "forced", true),
     ] {
@@ -307,6 +307,7 @@ async fn claims() {
             assert!(call.attributes["claimlock.holder.name"].starts_with("holder "));
         }
         p.assert_loss(6, "Claim", "taken_over", true).await;
-        assert_eq!(p.losses().await, [trace_id(6)]);
+        p.assert_loss(7, "Claim", "lease_over", true).await;
+        assert_eq!(p.losses().await, [6, 7].map(trace_id));
     }
 }
