@@ -16,7 +16,7 @@ gateway-restart | with_server python3 gateway/restart.py BIN | python node | key
 hostile         | hostile/run.sh                        | python          | latency during reset floods and half-open connections
 http            | http/run.sh BIN BASE?                 |                 | JSON claims, against gRPC
 idle            | idle/run.sh BIN                       |                 | Redis commands of an idle instance
-instructions    | compare/instructions.sh BIN BASE      | valgrind        | Redis instructions per operation, against BASELINE_BIN
+instructions    | compare/instructions.sh BIN BASE      | valgrind        | instructions in Redis and the server per operation, against BASELINE_BIN
 ledger          | ledger/run.sh                         | postgresql      | the cost of the ledger
 once            | python once/run.py                    | postgresql      | the latency of a step and of a resumable function
 overload        | overload/run.sh                       | go              | goodput, recovery and lost leases under overload

@@ -40,8 +40,8 @@ await() { # name, a command that succeeds once it is ready
     done
 }
 
-# A command that runs redis-server, such as a profiler.
-redis_wrapper=()
+# Commands that run redis-server and the server, such as a profiler.
+redis_wrapper=() server_wrapper=()
 start_redis() { # name, flags...: listens on $dir/name.sock
     start "$1" "${redis_wrapper[@]}" redis-server --port 0 --unixsocket "$dir/$1.sock" --save '' --dir "$dir" "${@:2}"
     await "$1" redis-cli -s "$dir/$1.sock" PING
@@ -52,7 +52,7 @@ start_claimlock() { # binary, flags...: replaces the process named "server", and
     [[ $* == *--redis-url* || $* == *--data-dir* ]] || store=(--data-dir "$dir/data")
     stop server
     "$1" --version >/dev/null # a quick build prints a warning
-    start server env -u CLAIMLOCK_BIN "$1" serve --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 "${store[@]}" "${@:2}"
+    start server env -u CLAIMLOCK_BIN "${server_wrapper[@]}" "$1" serve --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 "${store[@]}" "${@:2}"
     await server grep -q ' and HTTP on ' "$dir/server.out"
     endpoint=$(sed -n 's|.* gRPC on \([^ ]*\) and HTTP.*|http://\1|p' "$dir/server.out")
     export CLAIMLOCK_ENDPOINT=$endpoint

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Counts the instructions that Redis executes per operation for two claimlock binaries, and prints their ratio.
+# Counts the instructions that Redis and the server execute per operation for two claimlock binaries, and prints their ratio.
 #
 #   benches/compare/instructions.sh BINARY BASELINE_BINARY
 #
@@ -10,13 +10,15 @@ set -euo pipefail
 source "$(dirname "$0")/../servers.sh"
 
 # --hz 1 keeps background tasks, which depend on elapsed time, out of the counts.
-redis_wrapper=(valgrind --quiet --tool=callgrind --callgrind-out-file="$dir/counts")
+redis_wrapper=(valgrind --quiet --tool=callgrind --callgrind-out-file="$dir/redis-counts")
+server_wrapper=(valgrind --quiet --tool=callgrind --callgrind-out-file="$dir/server-counts")
 start_redis redis --appendonly yes --hz 1
 
 # Name and arguments of `claimlock bench`. A round with a key per caller reuses its lock, so spent tokens are trimmed.
 workloads=(
     'claim|claim --in-flight 1 --count 1000'
     'claim, batched|claim --in-flight 64 --count 2000'
+    'claim, pipelined|claim --pipeline --in-flight 64 --count 4000'
     'claim + complete|claim --complete --in-flight 1 --count 500'
     'pair, batched|claim --complete --in-flight 64 --count 2000'
     'uncertain pair|claim --complete --uncertain --in-flight 1 --count 500'
@@ -32,16 +34,20 @@ for binary in "$1" "$2"; do
     for workload in "${workloads[@]}"; do
         read -ra arguments <<<"${workload#*|}"
         redis-cli -s "$dir/redis.sock" FLUSHALL >/dev/null
-        callgrind_control --zero "${pid[redis]}" >/dev/null 2>&1
+        callgrind_control --zero "${pid[redis]}" "${pid[server]}" >/dev/null 2>&1
         rounds=$("$1" bench "${arguments[@]}" --warm-up 0s --duration 10m --endpoint "$endpoint" -o json | jq .done)
-        callgrind_control --dump "${pid[redis]}" >/dev/null 2>&1
-        instructions[$binary$workload]=$(($(sed -n 's/^totals: //p' "$dir"/counts.*) / rounds))
-        rm "$dir"/counts.*
+        callgrind_control --dump "${pid[redis]}" "${pid[server]}" >/dev/null 2>&1
+        for process in redis server; do
+            instructions[$process$binary$workload]=$(($(sed -n 's/^totals: //p' "$dir/$process"-counts.*) / rounds))
+            rm "$dir/$process"-counts.*
+        done
     done
 done
 
-printf '%-24s %10s %10s %6s\n' 'Redis instructions per' this baseline ratio
-for workload in "${workloads[@]}"; do
-    awk -v name="${workload%%|*}" -v this="${instructions[$1$workload]}" -v baseline="${instructions[$2$workload]}" \
-        'BEGIN { printf "%-24s %10d %10d %6.2f\n", name, this, baseline, this / baseline }'
+for process in redis server; do
+    printf '%-24s %10s %10s %6s\n' "$process instructions per" this baseline ratio
+    for workload in "${workloads[@]}"; do
+        awk -v name="${workload%%|*}" -v this="${instructions[$process$1$workload]}" -v baseline="${instructions[$process$2$workload]}" \
+            'BEGIN { printf "%-24s %10d %10d %6.3f\n", name, this, baseline, this / baseline }'
+    done
 done
