@@ -18,9 +18,6 @@ final class LeaseClock {
   final LossSpan span = new LossSpan();
   volatile BooleanSupplier isExpiryPlanned = () -> false;
 
-  /** With the OpenTelemetry agent, this keeps listeners in the holder's trace. */
-  private final Context holder = Context.current().fork();
-
   private final Session session;
   private long expiresAt;
   private long limit = NEVER;
@@ -84,8 +81,12 @@ final class LeaseClock {
   /** Handles a loss that the server reports, unless the holder has finished. */
   synchronized void lose(Lost lost) {
     if (loss == null && !isStopped) {
-      span.record(lost);
       lose(LeaseLostException.from(lost));
+      switch (lost.getReason()) {
+        // A renewal can report the holder's own call before that call returns.
+        case LOSS_REASON_COMPLETED, LOSS_REASON_RELEASED -> {}
+        default -> span.record(lost);
+      }
     }
   }
 
@@ -138,7 +139,7 @@ final class LeaseClock {
     LeaseLostException cause = loss();
     if (cause != null) {
       var listeners = whenLost;
-      session.listeners.execute(() -> holder.run(() -> listeners.complete(cause)));
+      session.listeners.execute(Background.detach(() -> listeners.complete(cause)));
     } else if (!isStopped) {
       timer = session.expiryTimer.schedule(this::watch, validUntil() - now(), NANOSECONDS);
     }

@@ -2,18 +2,25 @@ package io.claimlock;
 
 import io.claimlock.v1.Lost;
 import java.lang.System.Logger.Level;
+import java.time.Instant;
 import java.util.Locale;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicReference;
-import java.util.function.Consumer;
+import java.util.function.BiConsumer;
 import java.util.function.LongFunction;
 
-/** Records the loss of one lease in its holder's trace, at most once. Never throws. */
+/** Records the loss of one lease in its holder's trace, at most once. Never throws or blocks. */
 final class LossSpan {
-  /** From a fencing token to what records a reason under the current span, or to null. */
-  static volatile LongFunction<Consumer<String>> tracer =
+  /** From a fencing token to what records a reason and time under the current span, or to null. */
+  static volatile LongFunction<BiConsumer<String, Instant>> tracer =
       canReadGlobal() ? StepTracing::globalLossRecorder : fencingToken -> null;
 
-  private final AtomicReference<Consumer<String>> recorder = new AtomicReference<>();
+  /** A span processor may block, and a loss is found under a monitor or on the renewal thread. */
+  private static final Executor POOL =
+      Executors.newCachedThreadPool(Session.daemon("claimlock-span"));
+
+  private final AtomicReference<BiConsumer<String, Instant>> recorder = new AtomicReference<>();
 
   /** Call it on the thread that was granted the lease. */
   void begin(long fencingToken) {
@@ -32,9 +39,10 @@ final class LossSpan {
   }
 
   void record(String reason) {
-    Consumer<String> once = recorder.getAndSet(null);
+    var once = recorder.getAndSet(null);
     if (once != null) {
-      guard(() -> once.accept(reason));
+      var time = Instant.now();
+      POOL.execute(Background.detach(() -> guard(() -> once.accept(reason, time))));
     }
   }
 

@@ -12,7 +12,7 @@ import io.opentelemetry.api.trace.Tracer;
 import io.opentelemetry.context.Context;
 import io.opentelemetry.context.Scope;
 import java.time.Instant;
-import java.util.function.Consumer;
+import java.util.function.BiConsumer;
 
 /**
  * Spans for steps, resumable functions and lost leases. Only this class needs {@code
@@ -40,31 +40,29 @@ public final class StepTracing {
         };
   }
 
-  static Consumer<String> globalLossRecorder(long fencingToken) {
+  static BiConsumer<String, Instant> globalLossRecorder(long fencingToken) {
     return GlobalOpenTelemetry.isSet()
         ? lossRecorder(GlobalOpenTelemetry.getTracer("claimlock"), fencingToken)
         : null;
   }
 
-  private static Consumer<String> lossRecorder(Tracer tracer, long fencingToken) {
+  private static BiConsumer<String, Instant> lossRecorder(Tracer tracer, long fencingToken) {
     SpanContext holder = Span.current().getSpanContext();
     if (!holder.isValid() || !holder.isSampled()) {
       return null;
     }
-    return reason -> {
-      var now = Instant.now();
-      tracer
-          .spanBuilder("lease lost")
-          .setParent(Context.root().with(Span.wrap(holder)))
-          .setStartTimestamp(now)
-          .setAttribute("error.type", "lease_lost")
-          .setAttribute("claimlock.outcome", "lost")
-          .setAttribute("claimlock.fencing_token", fencingToken)
-          .setAttribute("claimlock.loss_reason", reason)
-          .startSpan()
-          .setStatus(StatusCode.ERROR)
-          .end(now);
-    };
+    return (reason, time) ->
+        tracer
+            .spanBuilder("lease lost")
+            .setParent(Context.root().with(Span.wrap(holder)))
+            .setStartTimestamp(time)
+            .setAttribute("error.type", "lease_lost")
+            .setAttribute("claimlock.outcome", "lost")
+            .setAttribute("claimlock.fencing_token", fencingToken)
+            .setAttribute("claimlock.loss_reason", reason)
+            .startSpan()
+            .setStatus(StatusCode.ERROR)
+            .end(time);
   }
 
   /** A link to an invalid context is ignored. */

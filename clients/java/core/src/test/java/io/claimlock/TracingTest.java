@@ -1,11 +1,15 @@
 package io.claimlock;
 
 import static io.opentelemetry.api.common.AttributeKey.stringKey;
+import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.junit.jupiter.params.provider.Arguments.argumentSet;
 
+import com.google.common.collect.Collections2;
 import io.claimlock.v1.AdminServiceGrpc;
+import io.claimlock.v1.CompleteRequest;
+import io.claimlock.v1.CoordinationServiceGrpc;
 import io.claimlock.v1.GetClaimRequest;
 import io.opentelemetry.api.trace.Span;
 import io.opentelemetry.api.trace.propagation.W3CTraceContextPropagator;
@@ -21,6 +25,7 @@ import java.io.IOException;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Timeout;
@@ -37,6 +42,7 @@ class TracingTest implements SpanProcessor {
   private static final ClaimOptions KEY = ClaimOptions.key("a");
 
   private final List<ReadableSpan> spans = new CopyOnWriteArrayList<>();
+  private final CompletableFuture<Void> requestEnded = new CompletableFuture<>();
 
   interface Request {
     void run(Claimlock client, TestServer server) throws Exception;
@@ -58,7 +64,24 @@ class TracingTest implements SpanProcessor {
         row(
             "AcquireLock ReleaseLock",
             (client, server) -> client.lockAll(List.of(LOCK), Duration.ZERO).close()),
-        row("AcquireLock", (client, server) -> awaitLoss(client.lock(FIXED))),
+        // A renewal reports the holder's call, as if that call's response were late.
+        row(
+            "Claim Complete",
+            (client, server) -> {
+              var claim = (Claim) client.claim(KEY);
+              var request = CompleteRequest.newBuilder().setKey("a").setClaimToken(claim.token());
+              client.call(CoordinationServiceGrpc.getCompleteMethod(), request.build(), null);
+              awaitLoss(claim);
+            }),
+        row(
+            "AcquireLock",
+            (client, server) -> {
+              var key = io.grpc.Context.<String>key("user");
+              var lock =
+                  io.grpc.Context.current().withValue(key, "a").call(() -> client.lock(FIXED));
+              assertThat(lock.whenLost().thenApply(loss -> key.get()).toCompletableFuture().join())
+                  .isNull();
+            }),
         row(
             "AcquireLock unconfirmed",
             (client, server) -> {
@@ -122,10 +145,15 @@ class TracingTest implements SpanProcessor {
       try (var unused = root.makeCurrent()) {
         request.run(client, server);
       }
-      assertThat(spans)
-          .filteredOn(span -> span.getParentSpanContext().equals(root.getSpanContext()))
-          .map(TracingTest::describe)
-          .containsExactly(trace.split(" ", -1));
+      assertThat(requestEnded.complete(null)).as("did not wait for the processor").isTrue();
+      var own =
+          Collections2.filter(spans, s -> s.getParentSpanContext().equals(root.getSpanContext()));
+      String[] expected = trace.split(" ", -1);
+      // Another thread records a loss. The first pause also gives an unexpected one time to appear.
+      do {
+        Thread.sleep(200);
+      } while (own.size() < expected.length);
+      assertThat(own).map(TracingTest::describe).containsExactlyInAnyOrder(expected);
     }
   }
 
@@ -134,11 +162,12 @@ class TracingTest implements SpanProcessor {
     return reason == null ? span.getName().replaceAll(".*/", "") : reason;
   }
 
-  /** A faulty processor must not keep a loss from the application. */
+  /** A processor that blocks and throws must not keep a loss from the application. */
   @Override
   public void onStart(Context parent, ReadWriteSpan span) {
     spans.add(span);
     if (span.getName().equals("lease lost")) {
+      requestEnded.orTimeout(20, SECONDS).join();
       throw new IllegalStateException("faulty processor");
     }
   }
