@@ -54,6 +54,19 @@ test("waits and leases survive rotations, and streams belong to no request", asy
   assert(waits.every((kind) => sent.filter((each) => each === kind).length > 1));
 });
 
+test("abandon and close run abort listeners in their caller's context", async () => {
+  await using server = await service();
+  await using client = new Claimlock({ endpoint: server.endpoint });
+  const caller = new AsyncLocalStorage<string>();
+  const [attempt, lock] = await caller.run("holder", () => Promise.all([client.begin({ key: "k" }), client.lock("r")]));
+  assert(attempt.outcome === "claimed");
+  const seen: unknown[] = [];
+  attempt.claim.signal.onabort = lock.signal.onabort = () => seen.push(caller.getStore());
+  await caller.run("abandon", () => attempt.claim.abandon("none", "test"));
+  await caller.run("close", () => client.close());
+  assert.deepEqual(seen, ["abandon", "close"]);
+});
+
 test("a loss is recorded once, in the holder's trace", async (t) => {
   await using server = await service();
   await using client = new Claimlock({ endpoint: server.endpoint });
@@ -73,7 +86,8 @@ test("a loss is recorded once, in the holder's trace", async (t) => {
     const [holder, lock] = await inRequest((span) =>
       Promise.all([span, client.lock(`${index}`, { lease: 1000, renew })]),
     );
-    lock.signal.addEventListener("abort", () => assert.equal(trace.getActiveSpan(), holder));
+    // The signal comes before the span, so a slow processor cannot delay it.
+    lock.signal.onabort = () => assert.deepEqual([trace.getActiveSpan(), exporter.getFinishedSpans()], [holder, []]);
     await inRequest(() => end(lock));
     const attributes = {
       "error.type": "lease_lost",

@@ -503,8 +503,8 @@ export class HeldClaim implements Claim {
 
   #lost(loss: LeaseLost): LeaseLost {
     const { renewer } = this.#lease;
-    // Recorded even if renewal has stopped.
-    renewer.giveUp(renewer.record(loss));
+    renewer.giveUp(loss);
+    renewer.record(loss);
     this.#settle();
     return loss;
   }

@@ -120,7 +120,7 @@ export class LeaseRenewer {
   apply(sent: number, renewal: Renewal): void {
     if (renewal instanceof LeaseLost) {
       this.checkExpiry();
-      this.lose(renewal);
+      this.lose(renewal, new AsyncResource("claimlock.renew"));
     } else if (this.#disconnectedAt === undefined) {
       // After a disconnect, only a renewal on a new stream saves an `endOnClose` lease.
       this.#extend(sent, renewal.leaseLeft);
@@ -139,9 +139,11 @@ export class LeaseRenewer {
     this.#renewing?.abort();
   }
 
-  lose(loss: LeaseLost): void {
+  /** Runs abort listeners in `scope`, and only then records the loss, so that a slow tracer cannot delay them. */
+  lose(loss: LeaseLost, scope = this.#holder): void {
     if (!this.stopped.aborted) {
-      this.giveUp(this.record(loss));
+      scope.runInAsyncScope(() => this.giveUp(loss));
+      this.record(loss);
     }
   }
 
@@ -155,13 +157,13 @@ export class LeaseRenewer {
     return loss;
   }
 
-  /** Like {@link lose}, but records nothing, as when this process ends the lease. */
+  /** Like {@link lose}, but records nothing and stays in the caller's async context, as when this process ends the lease. */
   giveUp(loss: LeaseLost): void {
     if (!this.stopped.aborted) {
       this.#loss = loss;
       this.stop();
       if (!(loss instanceof CompletedByHolder)) {
-        this.#holder.runInAsyncScope(() => this.#lost.abort(loss));
+        this.#lost.abort(loss);
       }
     }
   }
@@ -190,11 +192,11 @@ export class LeaseRenewer {
     } else {
       this.stop();
     }
+    this.#holder.runInAsyncScope(() => this.#lost.abort(this.#loss));
     // A fixed lease is meant to expire, unless work is running under it.
     if (this.#timerOptions.keepsAlive) {
       this.record(this.#loss);
     }
-    this.#holder.runInAsyncScope(() => this.#lost.abort(this.#loss));
   }
 
   #interval(): number {
