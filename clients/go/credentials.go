@@ -24,7 +24,7 @@ type credentials struct {
 }
 
 // outgoing replaces the metadata of ctx, which may hold the application's credentials for other services.
-// outgoing adds the metadata. With drainOK, the server ends a long request with OK, so that its span is not an error.
+// With drainOK, the server ends a long request with OK, so that its span is not an error.
 func (c credentials) outgoing(ctx context.Context, drainOK bool) context.Context {
 	// A resumable client lets the server end long requests with DRAINING before a proxy times them out.
 	md := metadata.MD{"claimlock-resumable": {"true"}}
