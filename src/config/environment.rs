@@ -55,8 +55,8 @@ pub struct Traces {
 }
 
 /// Reads the trace export settings, and warns about invalid ones.
-pub(crate) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Traces>, Vec<Warning>) {
-    let settings = TraceSettings::read(&variable);
+pub(crate) fn traces() -> (Option<Traces>, Vec<Warning>) {
+    let settings = TraceSettings::read(&|name| std::env::var_os(name)?.into_string().ok());
     let traces = settings.is_enabled.then(|| Traces {
         grpc: settings.grpc,
         tls: settings.uses_tls(),

@@ -25,8 +25,7 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
         all.any(|setting| variable(setting.name) == name)
     };
     let mut warnings = environment::unknown_variables(std::env::vars_os(), known);
-    let (traces, trace_warnings) =
-        environment::traces(|name| std::env::var_os(name)?.into_string().ok());
+    let (traces, trace_warnings) = environment::traces();
     warnings.extend(trace_warnings);
     warnings.extend(strict::warnings(flags, &sources, &settings));
     warnings.extend(encryption::warning(&sources));

@@ -189,7 +189,7 @@ impl Gateway {
         let upstream = Upstream::new(args.upstream, ca_file, timeout, args.rewrite_host)
             .map_err(SettingsError::new)?;
         let (format, level) = (self.log_format, self.log_level);
-        let (traces, warnings) = crate::config::traces(|name| std::env::var(name).ok());
+        let (traces, warnings) = crate::config::traces();
         let log = LogSettings { format, level };
         let telemetry = telemetry::start_as("claimlock-gateway", &log, traces.as_ref())?;
         for warning in warnings {

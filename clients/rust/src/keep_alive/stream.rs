@@ -450,6 +450,10 @@ enum Incoming {
     Open(Box<Streaming<KeepAliveResponse>>),
 }
 
+#[expect(
+    clippy::large_enum_variant,
+    reason = "never stored; a box would cost an allocation per renewal"
+)]
 enum Event {
     Opened,
     Message(KeepAliveResponse),

@@ -16,6 +16,7 @@ const WRONG_TENANT: (Code, &str) = (Code::PermissionDenied, "TENANT_FORBIDDEN");
 const WRONG_ROLE: (Code, &str) = (Code::PermissionDenied, "ROLE_REQUIRED");
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a test has few of them")]
 pub enum Operation {
     Unary(Rpc),
     Pipeline(PipelineRequest),
