@@ -75,11 +75,10 @@ async fn invalid_fields() {
             .filter(|one| [&held, &claimed].contains(&one));
         assert_eq!(response.lease_ref, echo, "{parts}");
         let status = as_status(response.outcome.unwrap().error());
-        assert_eq!(
-            error_details(&status),
-            invalid("INVALID_FIELD", &[]),
-            "{parts}"
-        );
+        let mut details = error_details(&status);
+        let fields = std::mem::take(&mut details.fields);
+        assert_eq!(details, invalid("INVALID_FIELD", &[]), "{parts}");
+        assert_eq!(fields.len(), parts.split(',').count(), "{fields:?}");
         let text = status.message();
         assert!(parts.split(',').all(|part| text.contains(part)), "{text}");
         assert!(!text.contains("bad tenant"), "{text}");
