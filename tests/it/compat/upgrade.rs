@@ -48,6 +48,31 @@ async fn old_reads_new() {
 
 #[tokio::test]
 #[ignore = "make test-upgrade"]
+async fn old_server_keeps_a_traced_holder() {
+    const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+    side_by_side(&[Backend::Redis], async |[old, new], _| {
+        let (old, new) = (Shell::new(old.grpc), Shell::new(new.grpc));
+        let (lock, parent) = (
+            "r --token token-of-a-test-a",
+            format!("00-{TRACE}-b7ad6b7169203331-01"),
+        );
+        let acquire = format!("acquire {lock}");
+        assert_eq!(
+            new.run_with_env(&acquire, "TRACEPARENT", &parent)
+                .await
+                .code,
+            0
+        );
+        old.exits(0, &format!("renew lock {lock}")).await;
+        assert!(new.stdout(0, "locks get r").await.contains(TRACE));
+        old.exits(0, &format!("release {lock}")).await;
+        new.exits(66, "locks get r").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
 async fn old_reads_or_rejects_compressed() {
     for release in Release::selected() {
         for variant in release.variants(WITHOUT_QUORUM) {
