@@ -27,7 +27,11 @@ fn render(command: &mut Command, page: &mut String, owners: &mut HashMap<String,
     let usage = usage.trim_start_matches("Usage: ");
     let name = command.get_bin_name().expect("the command is built");
     let about = command.get_about().expect("every command has help");
-    *page += &format!("\n## {name}\n\n`{usage}`\n\n{about}.");
+    *page += &format!("\n## {name}\n\n");
+    if usage.trim_end_matches(" [OPTIONS]") != name {
+        *page += &format!("`{usage}`\n\n");
+    }
+    *page += &format!("{about}.");
     if command
         .get_arguments()
         .any(|arg| arg.get_id() == "grpc_addr")
@@ -49,15 +53,21 @@ fn render(command: &mut Command, page: &mut String, owners: &mut HashMap<String,
             None => rows += &row,
         }
     }
-    for (owner, flags) in shared {
-        let (anchor, owner) = (
-            owner.replace(' ', "-"),
-            owner.trim_start_matches("claimlock "),
-        );
-        rows += &format!("| {} | See [`{owner}`](#{anchor}) |\n", flags.join(", "));
-    }
     if !rows.is_empty() {
         *page += &format!("\n| Argument | Description |\n|---|---|\n{rows}");
+    }
+    let shared = Vec::from_iter(shared.iter().map(|(owner, flags)| {
+        let anchor = owner.replace(' ', "-");
+        let owner = owner.trim_start_matches("claimlock ");
+        format!("{} (see [`{owner}`](#{anchor}))", flags.join(", "))
+    }));
+    if !shared.is_empty() {
+        let verb = if rows.is_empty() {
+            "Takes"
+        } else {
+            "Also takes"
+        };
+        *page += &format!("\n{verb} {}.\n", shared.join("; "));
     }
 }
 

@@ -9,7 +9,7 @@ Each setting has three forms. In order of precedence:
 
 1. A flag: `--store-timeout 2s`.
 2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset, but
-   [`--strict`](operations/administration.md#strict-mode) refuses one if that is unsafe.
+   [`--strict`](operations/administration.md#strict-mode) refuses one if that is unsafe. For a setting marked †, it is always an error.
 3. A key in the TOML file named by `--config` or `CLAIMLOCK_CONFIG`: `store-timeout = "2s"`.
 
 `claimlock config` prints the effective values and their sources. Durations need a unit (`500ms`, `5m`, `30d`), sizes
@@ -59,12 +59,14 @@ fn row(setting: &Setting, prefix: &str) -> String {
         Some(value) => format!("`{value}`"),
         None => setting.if_unset.unwrap_or("none").to_owned(),
     };
-    let mut description = setting.description();
-    if setting.security_critical {
-        description += ". An empty variable is an error";
-    }
+    let description = setting.description();
+    let mark = if setting.security_critical {
+        " †"
+    } else {
+        ""
+    };
     format!(
-        "| `{prefix}{}` | {default} | {description} |\n",
+        "| `{prefix}{}`{mark} | {default} | {description} |\n",
         setting.name
     )
 }
