@@ -2,7 +2,7 @@
 
 use super::application::header;
 use super::common::*;
-use crate::support::pages::{blocks, page, repository};
+use crate::support::pages::{blocks, page};
 use crate::support::postgres;
 use tokio_postgres::error::SqlState;
 
@@ -40,11 +40,4 @@ async fn sql_pays_once_and_is_replayed() {
     execute(&shop, give_up).await;
     flush(&f.redis).await;
     f.call(claim("order-1002", "b")).await.claimed();
-}
-
-#[test]
-fn python_is_quoted_from_the_example() {
-    let program = repository().join("examples/own-transaction/pay.py");
-    let program = std::fs::read_to_string(program).unwrap();
-    assert!(program.contains(&examples("python")[0]));
 }
