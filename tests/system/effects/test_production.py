@@ -1,5 +1,6 @@
 """Follows the production checklist from an empty directory, and tests the promise of its set-up."""
 
+import json
 import os
 import re
 import signal
@@ -7,6 +8,7 @@ import ssl
 import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -49,40 +51,67 @@ def fastapi(terminal):
 
 def express(terminal):
     client = ROOT / "clients/typescript"
-    terminal.run(f"mkdir -p node_modules/@claimlock; ln -s {client} node_modules/@claimlock/client")
-    terminal.run(f"ln -s {client}/node_modules/express {client}/node_modules/pg node_modules")
+    terminal.run(f"mkdir -p node_modules/@claimlock; ln -sfn {client} node_modules/@claimlock/client")
+    terminal.run(f"ln -sf {client}/node_modules/express {client}/node_modules/pg node_modules")
     terminal.write("app.mjs", block(PAGE, "import express").replace("8000", "process.env.APP_PORT"))
     return "until APP_PORT=8000 node --env-file=deployment/application/claimlock.env app.mjs; do sleep 1; done"
 
 
-@pytest.mark.parametrize("application", [fastapi, express])
-def test_drill(site, key, application):
-    terminal, port = site.terminal, str(free_port())
-    command, url = ["sh", "-ec", application(terminal).replace("8000", port)], f"http://127.0.0.1:{port}/checkout"
-    killed, stuck = f"{key}-1", f"{key}-2"
+@contextmanager
+def serving(terminal, script):
+    """Yields the application's port once it accepts requests."""
+    port = str(free_port())
+    command = ["sh", "-ec", script.replace("8000", port)]
     with subprocess.Popen(command, cwd=terminal.directory, env=terminal.environment, start_new_session=True) as app:
         try:
-            payments = block(PAGE, "curl").replace("8000", port).replace("drill", key)
-            # 52 is the exit code for an empty reply.
-            terminal.run("set +e;" + payments.replace("do ", f"do until curl -s {url}; do sleep 0.2; done; "), code=52)
-            until(lambda: site.query("claimlock_steps_unfinished_functions == 2"))
-            assert not site.pages() & PAGES
-            site.db.execute(TWENTY_MINUTES_PASS)
-            until(lambda: site.unfinished(killed, stuck) == {stuck})
-            until(lambda: site.query("max(claimlock_steps_pending_calls) == 1") and site.pages() >= PAGES)
-
-            listing, resolution = block(PAGE, "allow-retry").splitlines()
-            [reference] = set(re.findall("[0-9a-f]{32}", terminal.run(listing))) - {key}
-            in_flight = listing.replace("steps", "claims").replace("kind call", "state in-flight")
-            until(lambda: key not in terminal.run(in_flight))
-            terminal.run(resolution.replace("REFERENCE", f"{reference} --yes"))
-            until(lambda: not site.pages() & PAGES)
-            assert HTTP.post(url, json={"cents": 1}, headers={"Idempotency-Key": killed}).json() == {"order": 1}
+            terminal.run(f"until curl -s http://127.0.0.1:{port}; do sleep 0.2; done")
+            yield port
         finally:
             os.killpg(app.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("application", [fastapi, express])
+def test_drill(site, key, application):
+    terminal, killed, stuck = site.terminal, f"{key}-1", f"{key}-2"
+    with serving(terminal, application(terminal)) as port:
+        url = f"http://127.0.0.1:{port}/checkout"
+        payments = block(PAGE, "curl").replace("8000", port).replace("drill", key)
+        # 52 is the exit code for an empty reply.
+        terminal.run("set +e;" + payments.replace("do ", f"do until curl -s {url}; do sleep 0.2; done; "), code=52)
+        until(lambda: site.query("claimlock_steps_unfinished_functions == 2"))
+        assert not site.pages() & PAGES
+        site.db.execute(TWENTY_MINUTES_PASS)
+        until(lambda: site.unfinished(killed, stuck) == {stuck})
+        until(lambda: site.query("max(claimlock_steps_pending_calls) == 1") and site.pages() >= PAGES)
+
+        listing, resolution = block(PAGE, "allow-retry").splitlines()
+        [reference] = set(re.findall("[0-9a-f]{32}", terminal.run(listing))) - {key}
+        in_flight = listing.replace("steps", "claims").replace("kind call", "state in-flight")
+        until(lambda: key not in terminal.run(in_flight))
+        terminal.run(resolution.replace("REFERENCE", f"{reference} --yes"))
+        until(lambda: not site.pages() & PAGES)
+        assert HTTP.post(url, json={"cents": 1}, headers={"Idempotency-Key": killed}).json() == {"order": 1}
     assert terminal.run("cat charge-*; rm charge-*") == "1\n"
     assert site.column("SELECT id FROM drill_orders") == [1]
     site.db.execute("DROP TABLE drill_orders")
+
+
+@pytest.mark.parametrize(
+    ("application", "stub", "literal"), [(fastapi, "shop.py", repr), (express, "app.mjs", json.dumps)]
+)
+@pytest.mark.parametrize("paid", [False, "no", 0])
+def test_a_charge_needs_a_boolean_paid(site, key, application, stub, literal, paid):
+    terminal, script = site.terminal, application(site.terminal)
+    terminal.write(stub, re.sub('(paid"?: )[Tt]rue', rf"\g<1>{literal(paid)}", (terminal.directory / stub).read_text()))
+    with serving(terminal, script) as port:
+        reply = HTTP.post(f"http://127.0.0.1:{port}/checkout", json={"cents": 3}, headers={"Idempotency-Key": key})
+    unfinished = site.unfinished(key)
+    site.db.execute("DELETE FROM claimlock_resumables; DROP TABLE IF EXISTS drill_orders")
+    assert terminal.run("cat charge-*; rm charge-*") == "3\n"
+    if paid is False:
+        assert (reply.json(), unfinished) == ({"declined": True}, set())
+    else:
+        assert (reply.is_success, unfinished) == (False, {key})
 
 
 @pytest.mark.parametrize(
