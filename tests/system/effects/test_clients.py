@@ -59,7 +59,14 @@ def test_stopped_at_every_point(shop, worker, victim, threads, key, fault):
     holds = [shop.provider.hold(keys[point], point) for point in POINTS if point != "intended"]
     shop.db.execute("SELECT pg_advisory_lock(hashtext(%s))", [keys["intended"]])
     first = {key: threads.submit(victim.post, key) for key in keys.values()}
-    until(lambda: [hold.reached.is_set() for hold in holds] + [shop.is_pending(keys["intended"])], all)
+
+    def reached():
+        # A machine that stalls for a whole lease ends a request with 409, before its next step.
+        early = {key: request.result() for key, request in first.items() if request.done()}
+        assert not early, f"these requests ended before their points: {early}"
+        return [hold.reached.is_set() for hold in holds] + [shop.is_pending(keys["intended"])]
+
+    until(reached, all)
 
     victim.process.send_signal(signal.SIGSTOP if fault == "pause" else signal.SIGKILL)
     if fault == "kill-and-lose-redis":
