@@ -1,5 +1,5 @@
-//! Compiles the protobuf files without `protoc` (the services, reflection descriptors and the released
-//! stubs) and embeds the migrations and the commit.
+//! Compiles the protobuf files without `protoc` (the services and reflection descriptors)
+//! and embeds the migrations and the commit.
 
 #![allow(
     clippy::disallowed_macros,
@@ -8,7 +8,6 @@
 )]
 
 use protox::prost::Message as _;
-use quote::ToTokens as _;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
@@ -19,7 +18,6 @@ const FILES: [&str; 2] = [
     "claimlock/v1/coordination.proto",
     "claimlock/v1/admin.proto",
 ];
-const RELEASED: &str = "src/compat/contract.binpb";
 const CODEC: &str = "crate::rpc::codec::SmallBufferCodec";
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -36,12 +34,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?;
 
     tonic_prost_build::configure()
-        .extern_path(".claimlock.v1", "::claimlock_client::internal::proto")
+        .extern_path(".claimlock.v1", "::claimlock_client::proto")
         .codec_path(CODEC)
         .build_client(false)
         .build_transport(false)
         .compile_fds(descriptors)?;
-    compile_released(&out.join("released"))?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
     let commit = commit().unwrap_or_else(|| "unknown".to_owned());
@@ -50,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The source commit: from `CLAIMLOCK_COMMIT`, the checkout, or the file that `cargo package` adds.
+/// The source commit: from `CLAIMLOCK_COMMIT` or the checkout.
 fn commit() -> Option<String> {
     println!("cargo::rerun-if-env-changed=CLAIMLOCK_COMMIT");
     let given = std::env::var("CLAIMLOCK_COMMIT").unwrap_or_default();
@@ -59,15 +56,15 @@ fn commit() -> Option<String> {
     }
     // Git would otherwise report a repository that merely contains this directory.
     if !Path::new(".git").exists() {
-        let info = fs::read_to_string(".cargo_vcs_info.json").ok()?;
-        return Some(info.split_once(r#""sha1": ""#)?.1.get(..12)?.to_owned());
+        return None;
     }
     let git = |arguments: &str| {
         let output = Command::new("git").args(arguments.split(' ')).output();
         let output = output.ok().filter(|output| output.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    let sources = "src lua migrations proto clients/rust/src build.rs Cargo.toml Cargo.lock :!*.md";
+    let sources =
+        "src crates lua migrations proto clients/rust/src build.rs Cargo.toml Cargo.lock :!*.md";
     // Test builds and quick builds keep their commit until a source changes, so that committing rebuilds nothing.
     let keeps_commit = ["CARGO_FEATURE_FAULTS", "QUICK_BUILD"]
         .iter()
@@ -82,48 +79,6 @@ fn commit() -> Option<String> {
     let changes = git(&format!("--no-optional-locks status --porcelain {sources}"))?;
     let suffix = if changes.is_empty() { "" } else { "-dirty" };
     Some(git("rev-parse --short=12 HEAD")? + suffix)
-}
-
-/// Generates `claimlock::rpc::proto` as release 0.3.0 had it.
-fn compile_released(out: &Path) -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={RELEASED}");
-    fs::create_dir_all(out)?;
-    let descriptors = tonic_prost_build::FileDescriptorSet::decode(&*fs::read(RELEASED)?)?;
-    prost_build::Config::new()
-        .bytes(["."])
-        .out_dir(out)
-        .service_generator(Box::new(ReleasedServices))
-        .compile_fds(descriptors)?;
-    Ok(())
-}
-
-/// In the released traits, `watch_lock` and the methods of AdminService have defaults. tonic's
-/// option applies to a whole service, and would remove the stream types of CoordinationService.
-struct ReleasedServices;
-
-impl prost_build::ServiceGenerator for ReleasedServices {
-    fn generate(&mut self, service: prost_build::Service, code: &mut String) {
-        let mut generated = String::new();
-        tonic_prost_build::configure()
-            .build_transport(false)
-            .codec_path(CODEC)
-            .generate_default_stubs(service.name == "AdminService")
-            .service_generator()
-            .generate(service, &mut generated);
-        let mut file = syn::parse_file(&generated).expect("tonic generates valid code");
-        syn::visit_mut::visit_file_mut(self, &mut file);
-        code.push_str(&file.to_token_stream().to_string());
-    }
-}
-
-impl syn::visit_mut::VisitMut for ReleasedServices {
-    fn visit_trait_item_fn_mut(&mut self, method: &mut syn::TraitItemFn) {
-        if method.sig.ident == "watch_lock" {
-            method.default = Some(syn::parse_quote!({
-                Err(tonic::Status::unimplemented("not implemented"))
-            }));
-        }
-    }
 }
 
 /// The standard health service, because that of tonic-health lacks List. It is not in `proto/`,

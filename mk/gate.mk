@@ -5,7 +5,7 @@ test-tools := $(service-tools) promtool prometheus cargo-nextest
 optional-tools := node python go java valkey sqlfluff actionlint rubocop grpcurl ruby-grpc plpgsql-check
 export MISSING_TOOLS :=
 skipped-without-node := the TypeScript client, the cross-language and history tests, and the proto and Go lint
-skipped-without-python := the Python client, the cross-language and checkout tests, the released gateway and CLI programs, and the checks written in Python
+skipped-without-python := the Python client, the cross-language and checkout tests, the gateway's fixtures, and the checks written in Python
 skipped-without-go := the Go client, the cross-language and history tests, and the Go lint
 skipped-without-java := the Java client and the cross-language tests
 skipped-without-valkey := the smoke tests on Valkey
@@ -23,7 +23,7 @@ service-tests := kind(lib) | (binary(it) $(foreach name,$(left-for-rest),- test(
 # $(call client-tests,TOOLCHAINS) is a nextest filter for their tests in clients/conformance/tests/clients.rs.
 client-tests = none()$(foreach tool,$(1),$(if $(tests-of-$(tool)), | binary(clients) & test(/^(conformance::|compat::)?($(tests-of-$(tool)))/)))
 tests-of-node := typescript|express|hono|fastify|nest
-tests-of-python := python|fastapi|django|flask|wsgi|gateway_v|operator
+tests-of-python := python|fastapi|django|flask|wsgi|gateway_v
 tests-of-go := go
 tests-of-java := java|spring
 tests-of-rust := rust|axum|gateway::

@@ -26,14 +26,10 @@ target/checked/rules: mk/commands.mk mk/lint.mk $(wildcard deploy/observability/
 	promtool test rules deploy/observability/alerts_test.yaml deploy/observability/dashboard_test.yaml
 	@touch $@
 
-proto-lint: typescript-client ## Lint the wire contract and compare it with the released ones.
+proto-lint: typescript-client ## Lint the wire contract and compare it with the latest release's.
 	$(buf) lint proto
 	scripts/generate-clients.sh rust --check
-	$(buf) breaking proto --against tests/compat/v1/contract.binpb
-	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
-	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
-	$(buf) breaking proto --against tests/compat/v4/contract.binpb.gz
-	$(buf) breaking proto --against tests/compat/v5/contract.binpb.gz
+	$(buf) breaking proto --against tests/compat/contract.binpb.gz
 
 client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript, JavaScript and Python code, and check the clients' stubs.
 

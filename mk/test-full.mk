@@ -53,7 +53,7 @@ test-install-clients: test-needs dist ## The archive, the chart, and the Debian,
 	@$(needs) go fakeroot
 	CI=true $(pytest) tests/system/install --ignore tests/system/install/test_rust.py -k '$(TEST)'
 
-test-install-rust: dist ## The crates.
+test-install-rust: dist ## The client's crate, and the server from git.
 	@$(needs) redis-server
 	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/system/install/test_rust.py -k '$(TEST)'
 
@@ -134,10 +134,10 @@ test-newest: test-needs all-clients ## Run the adapters' tests on each framework
 	cargo test $(workspace) --no-run
 	for script in tests/newest/$(TEST)*.sh; do $(on-debug-binary) $$script || exit; done
 
-test-workspaces: ## Check that the fuzzers and benchmark baselines, which are separate Cargo workspaces, compile.
+test-workspaces: fuzz-lock ## Check that the fuzzers and benchmark baselines, which are separate Cargo workspaces, compile.
 	@$(needs) build c++
 	cargo check --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
-	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
+	RUSTFLAGS='--cfg fuzzing' cargo check --manifest-path fuzz/Cargo.toml
 
 test-cargo: ## Plain `cargo test`, which builds without the `faults` feature.
 	@$(needs) $(service-tools)
@@ -156,6 +156,10 @@ doc: clients ## Build the API documentation in every language; warnings are erro
 		claimlock.testing claimlock.asgi claimlock.fastapi claimlock.django claimlock.wsgi claimlock.flask \
 		claimlock.celery claimlock.http.options '!claimlock.v1'
 
-fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
+# The fuzzers must test the versions of the dependencies that the server ships with. Cargo adds libFuzzer to this copy.
+fuzz-lock:
+	cp Cargo.lock fuzz/
+
+fuzz: fuzz-lock ## Run each fuzzer for SECONDS; FUZZER selects one.
 	@$(needs) build c++ cargo-fuzz
 	scripts/fuzz.sh $(SECONDS) $(FUZZER)

@@ -87,13 +87,9 @@ mvn --batch-mode --quiet --file "$source/clients/java" --projects '!conformance'
 find "$work/maven" -name 'maven-metadata.*' -delete
 jar --create --no-manifest --file "$out/claimlock-$version-maven.zip" -C "$work/maven" io
 
-# Cargo records the commit, which the server reports. The rewritten links must not mark it as dirty.
-git clone --quiet --shared --no-checkout . "$work/clone"
-mv "$work/clone/.git" "$source"
-(cd "$source" && git read-tree HEAD && git ls-files '*.md' | git update-index --assume-unchanged --stdin)
-# `make test-install` compiles the crates.
+# `make test-install` compiles the crate.
 cargo package --manifest-path "$source/Cargo.toml" --locked --no-verify --allow-dirty \
-    --package claimlock-client --package claimlock --target-dir "$work"
+    --package claimlock-client --target-dir "$work"
 cp "$work"/package/*.crate "$out"
 
 echo "$commit" >"$out/COMMIT"

@@ -21,9 +21,6 @@ unless_missing() { # regular expression, command...
     files "$1" | run "${@:2}"
 }
 
-# The programs written against a release have checksums, so they cannot follow a formatter or a new rule.
-editable() { files "$1" | grep -vxFf <(cut -c67- tests/compat/SHA256SUMS); }
-
 case ${1:-scripts} in
     scripts)
         unless_missing '\.sh$|^\.ci/run$|^deploy/debian/(pre|post)' shellcheck
@@ -34,8 +31,8 @@ case ${1:-scripts} in
         ;;
     python)
         PATH=$PWD/clients/python/.venv/bin:$PATH
-        editable '\.pyi?$' | run ruff check
-        editable '\.pyi?$' | run ruff format --check
+        files '\.pyi?$' | run ruff check
+        files '\.pyi?$' | run ruff format --check
         (cd clients/python && mypy)
         # One directory at a time, because programs import their siblings and share names. A demo is an example's test.
         sources=$(files '\.py$' | grep -vE '^(tests|clients/python)/|/demo\.py$' | sed 's|^|./|')
@@ -45,7 +42,7 @@ case ${1:-scripts} in
         ;;
     javascript)
         PATH=$PWD/clients/typescript/node_modules/.bin:$PATH
-        editable '\.[cm]?[jt]sx?$|^clients/typescript/.*\.json$' | run biome check
+        files '\.[cm]?[jt]sx?$|^clients/typescript/.*\.json$' | run biome check
         # The client's build checks its own types.
         files '/tsconfig\.json$' | grep -v '^clients/typescript/' | run -n 1 tsc --project
         ;;

@@ -73,28 +73,26 @@ check_npm_server() {
 publish_npm_server() { publish_npm_package claimlock-server claimlock-server; }
 
 check_crates() {
-    for crate in claimlock-client claimlock; do
-        ! exists "https://crates.io/api/v1/crates/$crate/$version" || fail "crates.io already has $crate $version"
-        [[ ${CARGO_REGISTRY_TOKEN:-} ]] || exists "https://crates.io/api/v1/crates/$crate" ||
-            fail "trusted publishing cannot create the crate $crate; set CARGO_REGISTRY_TOKEN"
-    done
+    crate=https://crates.io/api/v1/crates/claimlock-client
+    ! exists "$crate/$version" || fail "crates.io already has claimlock-client $version"
+    [[ ${CARGO_REGISTRY_TOKEN:-} ]] || exists "$crate" ||
+        fail "trusted publishing cannot create the crate claimlock-client; set CARGO_REGISTRY_TOKEN"
     if [[ ${CARGO_REGISTRY_TOKEN:-} ]]; then
         # This endpoint refuses valid tokens too, but with another message.
         response=$(http https://crates.io/api/v1/me --header @- <<<"Authorization: $CARGO_REGISTRY_TOKEN")
         [[ ! $response =~ 'authentication failed'|'does not match the format' ]] || fail "CARGO_REGISTRY_TOKEN is invalid: $response"
     fi
-    # Cargo cannot upload an existing file, so it packages this commit again, with the READMEs that dist.sh rewrote.
+    # Cargo cannot upload an existing file, so it packages this commit again, with the README that dist.sh rewrote.
     git clone --quiet . "$work/source"
-    tar -xOf "dist/claimlock-$version.crate" "claimlock-$version/README.md" >"$work/source/README.md"
     tar -xOf "dist/claimlock-client-$version.crate" "claimlock-client-$version/README.md" >"$work/source/clients/rust/README.md"
-    git -C "$work/source" update-index --assume-unchanged {.,clients/rust}/README.md
+    git -C "$work/source" update-index --assume-unchanged clients/rust/README.md
     publish_crates --dry-run
 }
 
 publish_crates() {
     secret=$(token CARGO_REGISTRY_TOKEN crates.io)
     CARGO_REGISTRY_TOKEN=$secret cargo publish "$@" --manifest-path "$work/source/Cargo.toml" --locked --no-verify \
-        --package claimlock-client --package claimlock
+        --package claimlock-client
 }
 
 check_pypi() {

@@ -45,18 +45,17 @@ select_tests() { # path
             rust "package(claimlock-client) | binary(gateway) | binary(effects) | $(it 'rust_client|cli::commands')"
             ;;
         src/store/quorum* | src/store/lock_store.rs | lua/*quorum*) rust "test(quorum) | $(it 'compat|lua::equivalence')" && after+=(go-stubs history-tests) ;;
-        src/ledger* | src/coordinator/tiers* | migrations/*) rust "binary(it) & test(ledger) | $(it 'compat|docs')" ;;
+        src/ledger* | crates/common/src/postgres* | src/coordinator/tiers* | migrations/*) rust "binary(it) & test(ledger) | $(it 'compat|docs')" ;;
         src/store/topology* | src/store/replication.rs) rust "$(it 'faults::(topology|redis_outages|data_loss)|cli::doctor|server')" ;;
-        src/store/doctor*) rust "$(it cli::doctor)" ;;
+        src/doctor*) rust "$(it cli::doctor)" ;;
         src/store* | lua/*) rust "$behaviour_on_redis | ($(it 'lua|model|compat|server|faults|ledger::redis_\w+') - $(it 'faults::(quorum|topology)'))" ;;
-        src/coordinator* | src/domain* | src/admission.rs) rust "$(it 'behaviour|model|compat|faults::(rollback|overload|redis_outages)')" ;;
+        src/coordinator* | crates/domain/* | src/admission.rs) rust "$(it 'behaviour|model|compat|faults::(rollback|overload|redis_outages)')" ;;
         src/rpc* | src/access*) rust "$behaviour_on_redis | $(it 'server|rust_client|faults::(rollback|overload|large_requests|malicious_clients)')" ;;
-        src/gateway* | src/cli/server/gateway.rs) before+=(python-client) && rust 'binary(gateway) | test(gateway)' ;;
+        crates/gateway/*) before+=(python-client) && rust 'binary(gateway) | test(gateway)' ;;
         examples/shop/* | tests/system/shop/* | docs/guides/payments.md) before+=(client-lint) filters+=('test(/::checkout_shop/)') ;;
         tests/system/effects/* | tests/system/support.py) before+=(python-lint all-clients other-needs) filters+=('test(/::checkout_/)') ;;
-        src/cli* | src/main.rs) rust "$(it 'cli|docs')" ;;
-        src/compat*) toolchains+=(rust) && rust "$(it 'compat|server|cli::settings')" ;;
-        src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;
+        crates/ctl/* | src/cli* | src/main.rs) rust "$(it 'cli|docs')" ;;
+        crates/common/* | src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;
         tests/it/*) rust "$(it "$(cut -d / -f 3 <<<"${1%.rs}")")" ;;
         README.md | docs/problems.md) before+=(clients) filters+=('test(/^python::test_(readme|http_rules)|^typescript::web_docs/)') ;;
         tests/system/site/*) before+=(python-lint) after+=(test-docs) ;;

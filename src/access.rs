@@ -15,22 +15,21 @@ mod jwt;
 mod keys;
 mod token;
 
-pub use authentication::{Authenticator, CredentialsError};
-pub use credentials::Credentials;
-pub use credentials_file::{CredentialEntry, ParseError, check};
-pub use file_watcher::{Contents, ReadError, WatchedFiles};
-pub use identity::Caller;
+pub(crate) use authentication::{Authenticator, CredentialsError};
+pub use credentials_file::CredentialEntry;
+pub(crate) use credentials_file::check;
+pub(crate) use file_watcher::{Contents, ReadError, WatchedFiles};
+pub(crate) use identity::Caller;
 pub(crate) use identity::Rejection;
-pub use keys::{FetchError, JwksError, KeySourceError};
-pub use token::{Digest, NewToken};
+pub(crate) use keys::KeySourceError;
+pub use token::Digest;
+pub(crate) use token::NewToken;
 
 /// The credentials sent with a request.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PresentedCredentials<'a> {
+pub(crate) struct PresentedCredentials<'a> {
     /// The `authorization` header.
     pub authorization: Option<&'a [u8]>,
     /// The connection's client certificate in DER, already verified against the trusted CAs.
     pub certificate: Option<&'a [u8]>,
 }
-
-pub use crate::compat::aliases::access::*;

@@ -5,7 +5,7 @@
 //! The limit adapts to the store's speed: on a slow one, even a few hundred calls would delay a
 //! renewal past its timeout.
 
-use crate::domain::failure::{Cause, Failure, Tier};
+use claimlock_domain::failure::{Cause, Failure, Tier};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

@@ -5,22 +5,22 @@ mod http;
 mod ledger;
 mod readiness;
 
-pub use crate::compat::app::*;
-
 use crate::access::{Authenticator, CredentialsError};
-use crate::application::{self, Database};
-use crate::config::{Config, Fsync, SettingsError, StepsDatabase, oom_kills};
+use crate::application;
+use crate::config::{Config, Fsync, oom_kills};
 use crate::coordinator::Coordinator;
-use crate::domain::duration::{Millis, Retention};
-use crate::domain::limits::{Limits, MaxRetention};
-use crate::ledger::{BadLedgerUrl, Ledger, LedgerSettings, MigrateError, Migrated, Schema};
-use crate::log_queue;
+use crate::ledger::{Ledger, LedgerSettings, MigrateError, Migrated, Schema};
 use crate::metrics::{Metrics, TenantLimit};
 use crate::rpc::{self, GracefulShutdown, Health, Port, ServeSettings, Tls, TlsError};
 use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings, MemorySettings};
 use crate::store::{BadUrl, ConnectOptions, LockStore, Quorum, Store, StoreSettings};
-use crate::telemetry::Telemetry;
-use crate::trace;
+use claimlock_common::postgres::connector::BadLedgerUrl;
+use claimlock_common::settings::{SettingsError, StepsDatabase};
+use claimlock_common::shutdown::stop_on_signals;
+use claimlock_common::telemetry::Telemetry;
+use claimlock_common::{log_queue, trace};
+use claimlock_domain::duration::{Millis, Retention};
+use claimlock_domain::limits::{Limits, MaxRetention};
 use readiness::{BackendHealth, Readiness};
 use std::future::pending;
 use std::io::Write as _;
@@ -88,7 +88,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 ///
 /// Fails if the ledger URL is invalid, PostgreSQL is unreachable or a migration fails.
-pub(crate) async fn migrate_ledger(settings: &Config) -> Result<Migrated, Error> {
+pub async fn migrate(settings: &Config) -> Result<Migrated, Error> {
     match ledger_options(settings) {
         Some(settings) => Ok(Schema::at(&settings)?.migrate().await?),
         None => Ok(Migrated::default()),
@@ -125,19 +125,10 @@ pub(crate) fn quorum_options(settings: &Config) -> Vec<ConnectOptions> {
     options.collect()
 }
 
-pub(crate) fn steps_database(settings: &StepsDatabase) -> Result<Database, application::Error> {
-    if settings.url.is_redacted() {
-        let problem = "its password is a placeholder from claimlock config; use the real one";
-        return Err(application::Error::Unsuitable(problem.to_owned()));
-    }
-    let url = settings.url.expose_with_defaults();
-    Database::new(&settings.name, &url, settings.search_path().as_deref())
-}
-
 pub(crate) fn store_settings(settings: &Config) -> StoreSettings {
     StoreSettings {
         connections: settings.redis_connections,
-        calls_at_once: settings.redis_calls_at_once as usize,
+        batch_size: settings.redis_batch_size as usize,
         timeout: settings.store_timeout,
         memory: Millis::rounded_up(settings.memory),
         max_retention: limits(settings).max_retention,
@@ -167,7 +158,7 @@ pub struct Listeners {
 
 impl Listeners {
     /// Binds both ports. Port 0 selects a free port.
-    pub(crate) async fn open(settings: &Config) -> Result<Self, Error> {
+    pub async fn bind(settings: &Config) -> Result<Self, Error> {
         let bind = async |address: SocketAddr, flag| {
             TcpListener::bind(address)
                 .await
@@ -187,7 +178,7 @@ impl Listeners {
 /// Serves until SIGTERM or Ctrl-C. Prints the listen addresses as the first line of stdout.
 pub(crate) async fn run_process(settings: Config, telemetry: Telemetry) -> Result<(), Error> {
     let shutdown = CancellationToken::new();
-    stop_on_signals(shutdown.clone())?;
+    stop_on_signals(shutdown.clone()).map_err(Error::Signals)?;
     if settings.exit_on_stdin_close {
         let shutdown = shutdown.clone();
         // Not a blocking task, which the runtime would wait for after a signal.
@@ -198,7 +189,7 @@ pub(crate) async fn run_process(settings: Config, telemetry: Telemetry) -> Resul
         });
     }
     trace::record_identifiers(settings.trace_identifiers);
-    let listeners = Listeners::open(&settings).await?;
+    let listeners = Listeners::bind(&settings).await?;
     let grace = settings.drain_grace;
     let signalled = tokio::spawn({
         let shutdown = shutdown.clone();
@@ -207,7 +198,7 @@ pub(crate) async fn run_process(settings: Config, telemetry: Telemetry) -> Resul
             Instant::now()
         }
     });
-    run_announced(settings, listeners, shutdown, announce).await?;
+    run(settings, listeners, shutdown, announce).await?;
     if let Ok(signalled) = signalled.await {
         let limit = signalled + grace - grace / FLUSH_DIVISOR;
         (telemetry.finish(limit.min(Instant::now() + FLUSH_TIMEOUT))).await;
@@ -235,24 +226,9 @@ fn announce(listeners: &Listeners) {
     });
 }
 
-/// Cancels `shutdown` on SIGTERM or Ctrl-C.
-pub(crate) fn stop_on_signals(shutdown: CancellationToken) -> Result<(), Error> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate()).map_err(Error::Signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;
-    tokio::spawn(async move {
-        tokio::select! {
-            _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
-            _ = interrupt.recv() => tracing::info!("interrupted: draining"),
-        }
-        shutdown.cancel();
-    });
-    Ok(())
-}
-
 /// Serves on the listeners until `shutdown` is cancelled, then drains within the grace period.
 /// Calls `announce` once startup can no longer fail, so that clients can rely on its addresses.
-pub(crate) async fn run_announced(
+pub async fn run(
     settings: Config,
     listeners: Listeners,
     shutdown: CancellationToken,
@@ -279,16 +255,16 @@ pub(crate) async fn run_announced(
 
 async fn start_embedded(settings: &Config) -> Result<Embedded, Error> {
     let embedded = EmbeddedSettings {
-        data_dir: settings.data_folder()?,
+        data_dir: settings.effective_data_dir()?,
         fsync_always: settings.embedded_fsync == Fsync::Always,
+        search_path: std::env::var_os("PATH").unwrap_or_default(),
+        memory: MemorySettings {
+            configured: settings.embedded_max_memory,
+            derived: settings.derived_embedded_memory(),
+            oom_kills,
+        },
     };
-    let memory = MemorySettings {
-        configured: settings.embedded_max_memory,
-        derived: settings.derived_embedded_memory(),
-        oom_kills,
-    };
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    Ok(Embedded::start_within(embedded, &search_path, memory).await?)
+    Ok(Embedded::start(embedded).await?)
 }
 
 fn authenticator(settings: &Config) -> Result<Authenticator, CredentialsError> {
@@ -333,14 +309,14 @@ async fn serve(
     let databases: Result<_, _> = settings
         .steps_databases
         .iter()
-        .map(steps_database)
+        .map(StepsDatabase::open)
         .collect();
     let databases = databases.map_err(|error| SettingsError::new(error.to_string()))?;
     let monitor = application::monitor(databases, metrics.clone());
     let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor));
     let limits = limits(settings);
     let encryptor = settings
-        .sealer
+        .encryptor
         .clone()
         .with_compression(settings.compress_responses);
     if let Some(key) = encryptor.key_ids().next().filter(|_| encryptor.is_on()) {
@@ -402,7 +378,7 @@ async fn serve(
         }
         None => (LockStore::Main(store.clone()), None),
     };
-    let coordinator = Coordinator::with_locks(
+    let coordinator = Coordinator::new(
         store.clone(),
         locks,
         ledger,
@@ -436,9 +412,11 @@ async fn serve(
         max_connections: fd_limit::max_connections(settings),
         request_memory: settings.request_memory,
         max_connection_age: settings.max_connection_age,
+        max_stream_duration: settings.max_stream_duration,
         drain_grace: settings.drain_grace,
+        http_api: settings.http_api,
     };
-    let mut grpc = tokio::spawn(rpc::serve_with(
+    let mut grpc = tokio::spawn(rpc::serve(
         Port {
             listener: listeners.grpc,
             tls,
@@ -447,11 +425,7 @@ async fn serve(
         health.clone(),
         metrics,
         authenticator,
-        rpc::ServeOptions {
-            settings: serve_settings,
-            max_stream_duration: settings.max_stream_duration,
-            http_api: settings.http_api,
-        },
+        serve_settings,
         graceful.clone(),
     ));
 

@@ -1,30 +1,26 @@
-//! The command-line interface, with one module per subcommand, grouped by task as in `--help`.
+//! The command line: the commands that run or set up a server, joined with those of the gateway and
+//! `claimlock_ctl`.
 
-mod admin;
-mod calls;
-mod connection;
-mod exit;
+mod completions;
 mod help;
+mod log_hash;
+mod man;
 #[cfg(test)]
 mod reference;
-mod server;
+mod serve;
 mod setup;
-mod shell;
-mod signals;
-mod terminal;
-mod tools;
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
+use claimlock_common::log_queue;
+use claimlock_ctl::{Error, SUPERVISOR, Supervise, exit, terminal};
+use claimlock_gateway::Gateway;
+use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use claimlock_client::Failure;
-
-use crate::config::{SettingsError, hide_passwords};
-use crate::{app, log_queue, telemetry};
+use crate::doctor::Doctor;
+use crate::{app, config};
 
 const HELP: &str = "\
 Try a server with claimlock serve, and set up production with claimlock init. Client commands \
@@ -51,51 +47,43 @@ enum Subcommands {
     Init(Box<setup::init::Init>),
     RenewCertificate(setup::renew_certificate::RenewCertificate),
     UpdateScripts(setup::update_scripts::UpdateScripts),
-    Serve(server::serve::Serve),
-    Gateway(Box<server::gateway::Gateway>),
+    Serve(serve::Serve),
+    Gateway(Box<Gateway>),
     Config(setup::config::Config),
     Migrate(setup::migrate::Migrate),
     Schema(setup::schema::Schema),
     Credential(setup::credential::CredentialCommand),
-    Once(shell::once::Once),
-    Lock(shell::lock::LockCommand),
-    Lead(shell::lead::LeadCommand),
-    Claim(calls::claim::ClaimCommand),
-    Complete(calls::complete::CompleteCommand),
-    Abandon(calls::abandon::AbandonCommand),
-    Acquire(calls::acquire::AcquireCommand),
-    Renew(calls::renew::RenewCommand),
-    Release(calls::release::ReleaseCommand),
-    Claims(admin::claims::ClaimsCommand),
-    Steps(Box<admin::steps::StepsCommand>),
-    Locks(admin::locks::LocksCommand),
-    DataLoss(admin::data_loss::DataLossCommand),
-    Console(admin::console::ConsoleCommand),
-    Health(admin::health::HealthCommand),
-    Doctor(Box<admin::doctor::Doctor>),
-    Verify(Box<tools::verify::Verify>),
-    LogHash(Box<admin::log_hash::LogHash>),
-    Bench(Box<tools::bench::BenchCommand>),
-    Completions(tools::completions::Completions),
-    Man(tools::man::Man),
+    #[command(flatten)]
+    Client(Box<claimlock_ctl::Command>),
+    Doctor(Box<Doctor>),
+    LogHash(Box<log_hash::LogHash>),
+    Completions(completions::Completions),
+    Man(man::Man),
 }
 
 /// A parsed command line.
-pub struct Invocation(Parsed);
-
-// These traits are part of the released API, and a field of any subcommand can remove them.
-const _: fn(&Invocation) -> &(dyn Send + Sync) = |invocation| invocation;
-
-enum Parsed {
+enum Invocation {
     Subcommand(Box<ParsedSubcommand>),
     /// The internal job supervisor that `once` and `lock` spawn.
-    Supervise(shell::job::supervisor::Supervise),
+    Supervise(Supervise),
 }
 
 struct ParsedSubcommand {
     command: Subcommands,
-    /// Matches of the innermost subcommand, which record the source of each value.
+    /// Matches of the innermost subcommand.
     matches: ArgMatches,
+}
+
+/// Runs the process's command line.
+pub fn main() -> ExitCode {
+    let outcome = parse(std::env::args_os()).and_then(Invocation::run_blocking);
+    outcome.unwrap_or_else(|error| {
+        let code = error.report();
+        if matches!(error, Error::Line(error) if error.kind() == ErrorKind::DisplayVersion) {
+            warn_of_quick_build();
+        }
+        code
+    })
 }
 
 /// Parses a command line. Environment variables supply missing flags.
@@ -103,32 +91,29 @@ struct ParsedSubcommand {
 /// # Errors
 ///
 /// Fails on invalid arguments, `--help` and `--version`. [`Error::report`] prints all three.
-pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Error> {
+fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Error> {
     let line: Vec<_> = line.into_iter().collect();
-    if line
-        .get(1)
-        .is_some_and(|first| first == shell::job::supervisor::NAME)
-    {
-        let supervise = shell::job::supervisor::Supervise::try_parse_from(&line[1..])?;
-        return Ok(Invocation(Parsed::Supervise(supervise)));
+    if line.get(1).is_some_and(|first| first == SUPERVISOR) {
+        let supervise = Supervise::try_parse_from(&line[1..])?;
+        return Ok(Invocation::Supervise(supervise));
     }
     let mut matches = command().try_get_matches_from(line)?;
     let cli = Cli::from_arg_matches(&matches)?;
     while let Some((_, inner)) = matches.remove_subcommand() {
         matches = inner;
     }
-    Ok(Invocation(Parsed::Subcommand(Box::new(ParsedSubcommand {
+    Ok(Invocation::Subcommand(Box::new(ParsedSubcommand {
         command: cli.command,
         matches,
-    }))))
+    })))
 }
 
 fn command() -> clap::Command {
     // By default, help prints the values of environment variables, including secrets.
     help::group_subcommands(hide_values(Cli::command()))
-        .mut_subcommand("serve", server::serve::shorten_help)
+        .mut_subcommand("serve", serve::shorten_help)
         .mut_subcommand("migrate", setup::migrate::hide_unused_settings)
-        .mut_subcommand("log-hash", admin::log_hash::hide_unused_settings)
+        .mut_subcommand("log-hash", log_hash::hide_unused_settings)
 }
 
 fn hide_values(command: clap::Command) -> clap::Command {
@@ -139,13 +124,7 @@ fn hide_values(command: clap::Command) -> clap::Command {
 
 impl Invocation {
     /// Runs the subcommand on a new runtime.
-    ///
-    /// # Errors
-    ///
-    /// Returns the subcommand's error.
-    // A future is compiled in the crate that polls it. In the binary, much of this crate's generic
-    // code would be compiled a second time.
-    pub fn run_blocking(self) -> Result<ExitCode, Error> {
+    fn run_blocking(self) -> Result<ExitCode, Error> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build()
@@ -157,14 +136,10 @@ impl Invocation {
     }
 
     /// Runs the subcommand.
-    ///
-    /// # Errors
-    ///
-    /// Returns the subcommand's error.
-    pub async fn run(self) -> Result<ExitCode, Error> {
-        let parsed = match self.0 {
-            Parsed::Subcommand(parsed) => parsed,
-            Parsed::Supervise(command) => return Ok(command.run().await),
+    async fn run(self) -> Result<ExitCode, Error> {
+        let parsed = match self {
+            Self::Subcommand(parsed) => parsed,
+            Self::Supervise(command) => return Ok(command.run().await),
         };
         let matches = &parsed.matches;
         match parsed.command {
@@ -172,33 +147,20 @@ impl Invocation {
             Subcommands::RenewCertificate(renew) => renew.run(),
             Subcommands::UpdateScripts(update) => update.run(),
             Subcommands::Serve(serve) => with_log_queue(serve.run()).await,
-            Subcommands::Gateway(gateway) => with_log_queue(gateway.run(matches)).await,
+            Subcommands::Gateway(gateway) => with_log_queue(run_gateway(*gateway, matches)).await,
             Subcommands::Config(config) => config.run(),
             Subcommands::Migrate(migrate) => migrate.run().await,
             Subcommands::Schema(setup::schema::Schema) => setup::schema::run(),
             Subcommands::Credential(credential) => credential.run(),
-            Subcommands::Once(once) => once.run(matches).await,
-            Subcommands::Lead(lead) => lead.run(matches).await,
-            Subcommands::Lock(lock) => lock.run(matches).await,
-            Subcommands::Claim(claim) => claim.run(matches).await,
-            Subcommands::Complete(complete) => complete.run(matches).await,
-            Subcommands::Abandon(abandon) => abandon.run(matches).await,
-            Subcommands::Acquire(acquire) => acquire.run(matches).await,
-            Subcommands::Renew(renew) => renew.run(matches).await,
-            Subcommands::Release(release) => release.run(matches).await,
-            Subcommands::Claims(claims) => claims.run(matches).await,
-            Subcommands::Steps(steps) => steps.run(matches).await,
-            Subcommands::Locks(locks) => locks.run(matches).await,
-            Subcommands::DataLoss(data_loss) => data_loss.run(matches).await,
-            Subcommands::Console(console) => console.run(matches).await,
-            Subcommands::Health(health) => health.run(matches).await,
-            Subcommands::Doctor(doctor) => doctor.run().await,
-            Subcommands::Verify(verify) => verify.run().await,
-            Subcommands::LogHash(log_hash) => log_hash.run(),
-            Subcommands::Bench(bench) => {
-                warn_of_quick_build();
-                bench.run(matches).await
+            Subcommands::Client(command) => {
+                config::check_file(matches)?;
+                if command.is_benchmark() {
+                    warn_of_quick_build();
+                }
+                command.run().await
             }
+            Subcommands::Doctor(doctor) => doctor.run().await,
+            Subcommands::LogHash(log_hash) => log_hash.run(),
             Subcommands::Completions(completions) => completions.run(command()),
             Subcommands::Man(man) => man.run(command()),
         }
@@ -206,7 +168,7 @@ impl Invocation {
 }
 
 /// Writes to standard error, so that programs that parse the output are unaffected.
-fn warn_of_quick_build() {
+pub(crate) fn warn_of_quick_build() {
     if let Some(warning) = app::BUILD_WARNING {
         terminal::output::note(warning);
     }
@@ -222,118 +184,27 @@ async fn with_log_queue(
     result
 }
 
-/// A reason for the CLI to exit early.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The arguments are invalid, or request help or the version.
-    #[error(transparent)]
-    Line(#[from] clap::Error),
-    /// A setting is invalid.
-    #[error(transparent)]
-    Settings(#[from] SettingsError),
-    /// The asynchronous runtime did not start.
-    #[error("cannot start the async runtime: {0}")]
-    Runtime(#[source] io::Error),
-    /// Logging did not start.
-    #[error(transparent)]
-    Telemetry(#[from] telemetry::Error),
-    /// Writing to standard output failed.
-    #[error("cannot write to standard output: {0}")]
-    Output(#[source] io::Error),
-    /// Writing to a directory failed.
-    #[error("cannot write to {}: {source}", .folder.display())]
-    Folder {
-        /// Path of the directory.
-        folder: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Reading or writing a file failed.
-    #[error("cannot write to {}: {source}", .file.display())]
-    File {
-        /// Path of the file.
-        file: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The server failed.
-    #[error(transparent)]
-    App(#[from] app::Error),
-    /// Installing signal handlers failed.
-    #[error("cannot install signal handlers: {0}")]
-    Signals(#[source] io::Error),
-    /// An RPC failed.
-    #[error("{}{}", .0, connection::hint(.0))]
-    Service(#[source] Box<Failure>),
-    /// An unsuccessful outcome with its own exit code, such as a lock conflict.
-    #[error("{text}")]
-    Outcome {
-        /// The exit code.
-        code: u8,
-        /// The message to print.
-        text: String,
-    },
-}
-
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        Self::Service(Box::new(failure))
-    }
-}
-
-impl Error {
-    /// Prints the error and returns the exit code: 0 for help, 1 for a local failure, 2 for a usage
-    /// error, or a code listed in the subcommand's help.
-    #[must_use]
-    pub fn report(&self) -> ExitCode {
-        // Write errors are ignored because there is nowhere to report them.
-        match self {
-            Self::Line(error) => {
-                let _ = print_usage_error(error);
-                if error.kind() == clap::error::ErrorKind::DisplayVersion {
-                    warn_of_quick_build();
-                }
-            }
-            _ => {
-                terminal::output::note(self);
-                log_queue::flush();
-            }
-        }
-        ExitCode::from(self.code())
-    }
-
-    fn code(&self) -> u8 {
-        match self {
-            Self::Line(error) => u8::try_from(error.exit_code()).unwrap_or(2),
-            Self::Settings(_)
-            | Self::App(
-                app::Error::LedgerUrl(_) | app::Error::Credentials(_) | app::Error::Tls(_),
-            ) => exit::USAGE,
-            Self::Service(failure) => exit::from_failure(failure),
-            Self::Outcome { code, .. } => *code,
-            Self::Runtime(_)
-            | Self::Telemetry(_)
-            | Self::Output(_)
-            | Self::Folder { .. }
-            | Self::File { .. }
-            | Self::Signals(_)
-            | Self::App(_) => 1,
+impl From<app::Error> for Error {
+    fn from(error: app::Error) -> Self {
+        use app::Error::{Credentials, LedgerUrl, Tls};
+        let is_usage = matches!(error, LedgerUrl(_) | Credentials(_) | Tls(_));
+        Self::Outcome {
+            code: if is_usage { exit::USAGE } else { 1 },
+            text: error.to_string(),
         }
     }
 }
 
-/// Prints a clap error with passwords redacted, because clap echoes invalid arguments.
-fn print_usage_error(error: &clap::Error) -> io::Result<()> {
-    if !error.use_stderr() {
-        return error.print();
+async fn run_gateway(gateway: Gateway, matches: &ArgMatches) -> Result<ExitCode, Error> {
+    config::check_file(matches)?;
+    match gateway.run(env!("BUILD_COMMIT")).await {
+        Ok(()) => Ok(ExitCode::SUCCESS),
+        Err(claimlock_gateway::Error::Settings(error)) => Err(error.into()),
+        Err(error) => Err(Error::Outcome {
+            code: 1,
+            text: error.to_string(),
+        }),
     }
-    let text = error.render();
-    let text = if io::stderr().is_terminal() {
-        text.ansi().to_string()
-    } else {
-        text.to_string()
-    };
-    io::stderr().write_all(hide_passwords(&text).as_bytes())
 }
 
 #[cfg(test)]

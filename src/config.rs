@@ -1,14 +1,11 @@
-//! Configuration of the server and of the CLI's client commands.
+//! Configuration of the server.
 //!
 //! Precedence: flag, environment variable, TOML file, default. Each setting is defined once, in the
 //! module of its topic. `schema` lists the topics, and `resolve` reads them into `Config`.
 
 mod cgroup;
-mod client;
 mod encryption;
 mod environment;
-mod file;
-mod flags;
 mod init_args;
 mod ledger;
 mod limits;
@@ -21,53 +18,44 @@ mod redis_url;
 pub(crate) mod reference;
 mod resolve;
 mod schema;
-mod setting;
-mod sources;
-mod steps;
-mod steps_args;
 mod store;
 mod strict;
 mod tenants;
 mod tls;
-mod values;
 
-use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args};
 
-pub use crate::compat::config::{LoadedSettings, Settings};
-use crate::domain::data_loss::Standbys;
-use crate::domain::encryption::Encryptor;
-use crate::domain::limits::TenantRetention;
-use crate::domain::name::Tenant;
-use crate::domain::quota::Quotas;
-use crate::tls::TlsFiles;
 pub(crate) use cgroup::oom_kills;
-pub use client::ClientSettings;
-pub(crate) use environment::traces;
-pub use environment::{CLIENT_VARIABLES, PREFIX, Traces, Warning};
-use file::ConfigFile;
-pub(crate) use file::{CONFIG_DIR, expand_config_dir};
-use flags::Flags;
+use claimlock_common::settings::file::{CONFIG, ConfigFile};
+use claimlock_common::settings::flags::{self, Flags, Topics};
+use claimlock_common::settings::setting::Topic;
+use claimlock_common::settings::sources::{RawValues, Sources};
+use claimlock_common::settings::{
+    ClientSettings, EffectiveSetting, LogSettings, Origin, SettingsError, StepsDatabase, Warning,
+    client, steps,
+};
+use claimlock_common::tls::TlsFiles;
+use claimlock_common::trace::Collector;
+use claimlock_domain::data_loss::Standbys;
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::limits::TenantRetention;
+use claimlock_domain::name::Tenant;
+use claimlock_domain::quota::Quotas;
 pub(crate) use init_args::InitArgs;
-pub use ledger::{LedgerAccess, LedgerUrl};
+pub use ledger::LedgerAccess;
 pub use quorum::LockQuorum;
-pub use redis_url::{RedisUrl, hide_passwords};
-pub(crate) use setting::variable;
-use sources::Sources;
-pub(crate) use steps::StepsDatabase;
-pub(crate) use steps_args::StepsArgs;
-pub use store::RedisAccess;
-pub use values::{Fsync, LogFormat, LogLevel, any_duration, any_size};
+pub use redis_url::RedisUrl;
+pub(crate) use store::{Fsync, RedisAccess};
+pub(crate) use strict::is_unsafe;
 
 /// The server's settings. `docs/configuration.md` lists their defaults and ranges.
 #[derive(Debug, Clone)]
-pub(crate) struct Config {
+pub struct Config {
     /// Whether to refuse to serve with an unsafe configuration, instead of warning.
     pub strict: bool,
     /// The gRPC listen address.
@@ -91,10 +79,10 @@ pub(crate) struct Config {
     /// Whether an unreadable eviction policy counts as `noeviction`.
     pub redis_assume_noeviction: bool,
     /// The maximum batch size of a script call.
-    pub redis_calls_at_once: u32,
+    pub redis_batch_size: u32,
     /// The timeout of one Redis request.
     pub store_timeout: Duration,
-    /// The configured data directory. [`Config::data_folder`] applies the default.
+    /// The configured data directory. [`Config::effective_data_dir`] applies the default.
     pub data_dir: Option<PathBuf>,
     /// The fsync policy of the embedded store.
     pub embedded_fsync: Fsync,
@@ -121,7 +109,7 @@ pub(crate) struct Config {
     /// The applications' databases to monitor.
     pub steps_databases: Vec<StepsDatabase>,
     /// Encrypts responses and checkpoints at rest.
-    pub sealer: Encryptor,
+    pub encryptor: Encryptor,
     /// Whether new responses are stored compressed.
     pub compress_responses: bool,
     /// The maximum retention that a client may request.
@@ -156,22 +144,13 @@ pub(crate) struct Config {
     pub log: LogSettings,
 }
 
-/// The log format and level.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogSettings {
-    /// The line format.
-    pub format: LogFormat,
-    /// Which events are logged.
-    pub level: LogLevel,
-}
-
 impl Config {
     /// The data directory of the embedded store.
     ///
     /// # Errors
     ///
     /// If none is configured and the user has no home directory.
-    pub fn data_folder(&self) -> Result<PathBuf, SettingsError> {
+    pub fn effective_data_dir(&self) -> Result<PathBuf, SettingsError> {
         self.data_dir
             .clone()
             .or_else(store::default_data_dir)
@@ -196,97 +175,15 @@ impl Default for Config {
     }
 }
 
-/// A one-line error that names the setting, its source and the fix. Passwords are redacted.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct SettingsError(String);
-
-impl SettingsError {
-    pub(crate) fn new(text: impl AsRef<str>) -> Self {
-        // A path may contain a line break.
-        Self(hide_passwords(&text.as_ref().replace(['\n', '\r'], " ")))
-    }
-
-    /// Appends text that quotes no input. Redaction would mistake its examples for passwords.
-    fn with_hint(self, hint: &str) -> Self {
-        Self(self.0 + hint)
-    }
-}
-
-/// The source of a setting's value.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
-    /// A flag on the command line.
-    Flag,
-    /// An environment variable.
-    Environment,
-    /// The settings file.
-    File(PathBuf),
-    /// The built-in default.
-    Default,
-}
-
-impl Origin {
-    /// The name of the source.
-    #[must_use]
-    pub fn word(&self) -> &'static str {
-        match self {
-            Self::Flag => "flag",
-            Self::Environment => "environment",
-            Self::File(_) => "file",
-            Self::Default => "default",
-        }
-    }
-
-    /// Names the flag, variable or file that set `name`.
-    fn describe(&self, name: &str) -> String {
-        match self {
-            Self::Flag => format!("flag --{name}"),
-            Self::Environment => format!("environment variable {}", variable(name)),
-            Self::File(path) => format!("file {}", path.display()),
-            Self::Default => "default".to_owned(),
-        }
-    }
-}
-
-/// A setting's effective value for display, with secrets redacted.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EffectiveSetting {
-    /// The flag name and file key.
-    pub name: Cow<'static, str>,
-    /// Its value as it was written, or why there is none.
-    pub value: Result<String, String>,
-    /// Where it came from.
-    pub origin: Origin,
-}
-
-impl fmt::Display for EffectiveSetting {
-    /// A line of TOML, or a comment if there is no value.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.value {
-            Ok(value) => write!(f, "{} = {}", self.name, toml_literal(value)),
-            Err(reason) => write!(f, "# {}: {reason}", self.name),
-        }
-    }
-}
-
-/// Formats a canonical integer as a number, and anything else as a string.
-fn toml_literal(text: &str) -> toml::Value {
-    match text.parse::<i64>() {
-        Ok(number) if number.to_string() == text => toml::Value::Integer(number),
-        _ => toml::Value::String(text.to_owned()),
-    }
-}
-
 /// The result of loading the server's configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadedConfig {
     /// The parsed settings.
     pub settings: Config,
     /// The effective values for display, in the order of the help.
-    pub in_force: Vec<EffectiveSetting>,
+    pub effective: Vec<EffectiveSetting>,
     /// The trace export settings, if export is enabled.
-    pub traces: Option<Traces>,
+    pub traces: Option<Collector>,
     /// To be logged once logging has started.
     pub warnings: Vec<Warning>,
     /// Whether the settings only say how to reach servers, so that the defaults describe none.
@@ -295,9 +192,13 @@ pub(crate) struct LoadedConfig {
 
 /// The flags and variables of the server.
 #[derive(Args)]
-pub struct SettingsArgs {
+pub(crate) struct SettingsArgs {
     #[command(flatten)]
-    flags: Flags<true, false>,
+    flags: Flags<Self>,
+}
+
+impl Topics for SettingsArgs {
+    const TOPICS: &[&[Topic]] = &[schema::SERVER];
 }
 
 impl SettingsArgs {
@@ -307,35 +208,20 @@ impl SettingsArgs {
     ///
     /// If a file cannot be read or a setting is invalid.
     pub(crate) fn read(&self) -> Result<LoadedConfig, SettingsError> {
-        let file = ConfigFile::read(&self.flags.0)?;
+        let file = read_file(&self.flags.0)?;
         resolve::load(&self.flags.0, &file)
-    }
-}
-
-/// The flags and variables of the subcommands that call a server.
-#[derive(Args)]
-pub struct ClientArgs {
-    #[command(flatten)]
-    flags: Flags<false, true>,
-}
-
-impl ClientArgs {
-    /// Loads the settings from all sources.
-    ///
-    /// # Errors
-    ///
-    /// If a file cannot be read or a setting is invalid.
-    pub fn load(&self, _matches: &ArgMatches) -> Result<ClientSettings, SettingsError> {
-        let file = ConfigFile::read(&self.flags.0)?;
-        client::read(Sources::new(&self.flags.0, &file.client))
     }
 }
 
 /// The flags and variables of both the server and its clients.
 #[derive(Args)]
-pub struct AllSettingsArgs {
+pub(crate) struct AllSettingsArgs {
     #[command(flatten)]
-    flags: Flags<true, true>,
+    flags: Flags<Self>,
+}
+
+impl Topics for AllSettingsArgs {
+    const TOPICS: &[&[Topic]] = &[schema::SERVER, &[client::TOPIC]];
 }
 
 impl AllSettingsArgs {
@@ -345,10 +231,10 @@ impl AllSettingsArgs {
     ///
     /// If a file cannot be read or a setting is invalid.
     pub(crate) fn read(&self) -> Result<(LoadedConfig, ClientSettings), SettingsError> {
-        let file = ConfigFile::read(&self.flags.0)?;
+        let file = read_file(&self.flags.0)?;
         let mut server = resolve::load(&self.flags.0, &file)?;
         let warnings = &mut server.warnings;
-        warnings.retain(|warning| !warning.is_about_client_variable());
+        warnings.retain(|warning| !strict::is_about_client_variable(warning));
         let mut sources = Sources::new(&self.flags.0, &file.client);
         if server.settings.steps_databases.is_empty() {
             server.settings.steps_databases = steps::read(&mut sources)?;
@@ -379,6 +265,21 @@ impl AllSettingsArgs {
     }
 }
 
+fn read_file(flags: &RawValues) -> Result<ConfigFile, SettingsError> {
+    ConfigFile::read(flags, Some(schema::FILE_LAYOUT))
+}
+
+/// Checks every key of a client command's `--config` file. The command itself reads only the
+/// `[client]` table, so it would ignore an `endpoint` outside it and call the wrong server.
+pub(crate) fn check_file(matches: &ArgMatches) -> Result<(), SettingsError> {
+    // Not every command has the flag.
+    if matches.try_contains_id(CONFIG.name).unwrap_or(false) {
+        let value = flags::value(matches, &CONFIG);
+        read_file(&RawValues::from_iter(value.map(|path| (CONFIG.name, path))))?;
+    }
+    Ok(())
+}
+
 /// Whether the endpoint can be that of `claimlock serve` with the defaults, on this machine.
 fn is_local(endpoint: &str) -> bool {
     let address = endpoint
@@ -387,8 +288,6 @@ fn is_local(endpoint: &str) -> bool {
     let hosts = ["127.", "localhost", "[::1]"];
     !address.contains(',') && hosts.iter().any(|host| address.starts_with(host))
 }
-
-pub use crate::compat::aliases::config::*;
 
 #[cfg(test)]
 mod tests {
@@ -418,24 +317,6 @@ mod tests {
             data_dir: Some("relative/folder".into()),
             ..Config::default()
         };
-        assert_eq!(settings.data_folder(), Ok("relative/folder".into()));
-    }
-
-    #[test]
-    fn an_error_is_one_line() {
-        let error = SettingsError::new("cannot read a\nb");
-        assert_eq!(error.to_string(), "cannot read a b");
-    }
-
-    #[test]
-    fn numbers_are_printed_losslessly() {
-        for (text, literal) in [
-            ("4", "4"),
-            ("007", "\"007\""),
-            ("1MiB", "\"1MiB\""),
-            ("+4", "\"+4\""),
-        ] {
-            assert_eq!(toml_literal(text).to_string(), literal);
-        }
+        assert_eq!(settings.effective_data_dir(), Ok("relative/folder".into()));
     }
 }

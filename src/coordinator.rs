@@ -20,22 +20,22 @@ mod shedding;
 mod tiers;
 mod watches;
 
-pub use admin::Operator;
-pub use claims::ResponseCapacity;
-pub use cleanup::Grant;
+pub(crate) use admin::Operator;
+pub(crate) use claims::ResponseCapacity;
+pub(crate) use cleanup::Grant;
 pub(crate) use holders::GrantName;
-pub use leases::LeaseStream;
+pub(crate) use leases::LeaseStream;
 pub(crate) use loss_records::sync_data_losses;
-pub use quotas::{QuotaCounter, QuotaGuard, Quotas, RequestKind};
+pub(crate) use quotas::{QuotaCounter, QuotaGuard, Quotas, RequestKind};
 pub(crate) use shedding::{Arrival, Verdict};
 pub(crate) use tiers::holder::LedgerHolder;
 
-use crate::domain::limits::Limits;
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::store::{LockStore, Store, WakeUp};
 use claim_store::ClaimStore;
 use claim_waits::ClaimWaits;
+use claimlock_domain::limits::Limits;
 use cleanup::Cleanups;
 use leases::Streams;
 use queue::Queue;
@@ -49,7 +49,7 @@ use watches::Watches;
 
 /// A request's deadline and drain signal.
 #[derive(Clone, Debug)]
-pub struct CallTime {
+pub(crate) struct CallTime {
     /// The deadline.
     pub limit: Instant,
     /// True if `limit` is the client's deadline rather than the store timeout.
@@ -76,7 +76,7 @@ impl CallTime {
 
 /// Executes requests. Cheap to clone; all claim and lock state is in the store.
 #[derive(Clone, Debug)]
-pub struct Coordinator {
+pub(crate) struct Coordinator {
     locks: LockStore,
     claims: ClaimStore,
     limits: Limits,
@@ -96,13 +96,7 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Creates a coordinator. The ledger, if given, is the source of truth for claims.
-    pub fn new(store: Store, ledger: Option<Ledger>, limits: Limits, metrics: Metrics) -> Self {
-        let locks = LockStore::Main(store.clone());
-        Self::with_locks(store, locks, ledger, limits, metrics, false)
-    }
-
-    /// Like [`Coordinator::new`], with the locks in a store of their own.
-    pub(crate) fn with_locks(
+    pub(crate) fn new(
         store: Store,
         locks: LockStore,
         ledger: Option<Ledger>,
@@ -165,17 +159,17 @@ impl Coordinator {
     }
 
     /// The configured limits.
-    pub fn limits(&self) -> &Limits {
+    pub(crate) fn limits(&self) -> &Limits {
         &self.limits
     }
 
     /// Per-tenant quota enforcement.
-    pub fn quotas(&self) -> &Quotas {
+    pub(crate) fn quotas(&self) -> &Quotas {
         &self.quotas
     }
 
     /// Whether claims can be served while Redis is unavailable.
-    pub fn can_do_without_redis(&self) -> watch::Receiver<bool> {
+    pub(crate) fn can_do_without_redis(&self) -> watch::Receiver<bool> {
         static NEVER: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
         match self.claims.tiers() {
             Some(tiers) => tiers.can_do_without_redis(),
@@ -184,7 +178,7 @@ impl Coordinator {
     }
 
     /// The timeout for requests without a client deadline.
-    pub fn call_timeout(&self) -> Duration {
+    pub(crate) fn call_timeout(&self) -> Duration {
         self.claims.timeout()
     }
 
@@ -194,9 +188,7 @@ impl Coordinator {
     }
 
     /// Waits for pending cleanups, at most until `limit`.
-    pub async fn finish_cleanups(&self, limit: Instant) {
+    pub(crate) async fn finish_cleanups(&self, limit: Instant) {
         self.cleanups.finish(limit).await;
     }
 }
-
-pub use crate::compat::aliases::coordinator::*;

@@ -9,10 +9,10 @@
 /// A fault point. Does nothing without the `faults` feature.
 #[cfg(not(feature = "faults"))]
 #[inline]
-pub async fn point(_: &'static str) {}
+pub(crate) async fn point(_: &'static str) {}
 
 #[cfg(feature = "faults")]
-pub use with_faults::point;
+pub(crate) use with_faults::point;
 
 #[cfg(feature = "faults")]
 mod with_faults {
@@ -61,7 +61,7 @@ mod with_faults {
     }
 
     /// Runs the actions configured for the named fault point.
-    pub async fn point(name: &'static str) {
+    pub(crate) async fn point(name: &'static str) {
         for fault in FAULTS.iter().filter(|fault| fault.point == name) {
             let hit = fault.hits.fetch_add(1, Ordering::Relaxed) + 1;
             match &fault.action {

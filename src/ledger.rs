@@ -1,13 +1,9 @@
-//! The PostgreSQL ledger: the source of truth for claims, if configured. Only this module and
-//! `application` may contain SQL.
+//! The PostgreSQL ledger: the source of truth for claims, if configured.
 
 mod admin;
-mod cancel;
 mod claims;
-mod connector;
 mod contention;
 mod data_loss;
-pub mod doctor;
 mod encoded;
 mod error;
 mod fast_path;
@@ -18,37 +14,34 @@ mod identity;
 mod incarnation;
 mod key_mutex;
 mod metadata;
-mod migrate;
-mod migration;
+pub(crate) mod migrate;
+pub(crate) mod migration;
 mod pool;
 mod query;
 mod recovery;
-mod replication;
+pub(crate) mod replication;
 mod row;
 mod statement;
 mod sweep;
 mod timeline;
-mod tls;
 mod uncertain;
 
-use crate::domain::clock::Clock;
-use crate::domain::duration::Millis;
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::{Cause, Failure, Tier};
-use crate::domain::limits::MaxRetention;
 use crate::metrics::{Metrics, StatementMetrics};
-use crate::trace::{Database, System};
-pub use connector::BadLedgerUrl;
-pub(crate) use connector::{ConnectError, Connector};
-pub(crate) use error::describe as describe_error;
+use claimlock_common::postgres::connector::{BadLedgerUrl, Connector};
+use claimlock_common::trace::{Database, System};
+use claimlock_domain::clock::Clock;
+use claimlock_domain::duration::Millis;
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::{Cause, Failure, Tier};
+use claimlock_domain::limits::MaxRetention;
 pub(crate) use gate::Gate;
 use group_commit::Queue;
 pub use health::HEALTH_CHECK_INTERVAL;
 pub(crate) use identity::Identity;
 use incarnation::Pin;
 use key_mutex::KeyMutex;
-pub use migrate::{MigrateError, Migrated, Schema};
-pub(crate) use migration::LATEST as LATEST_SCHEMA;
+pub(crate) use migrate::Migrated;
+pub use migrate::{MigrateError, Schema};
 use pool::Pool;
 use replication::Replication;
 use statement::StatementKind;
@@ -59,7 +52,7 @@ use std::time::{Duration, Instant};
 pub(crate) use timeline::Timeline;
 use tokio::sync::watch;
 
-/// Connection and retention settings of a [`Ledger`].
+/// Connection and retention settings of a `Ledger`.
 #[derive(Clone)]
 pub struct LedgerSettings {
     /// `postgres://user@host/database`. May contain a password.
@@ -76,6 +69,12 @@ pub struct LedgerSettings {
     pub max_retention: MaxRetention,
 }
 
+impl LedgerSettings {
+    pub(crate) fn connector(&self) -> Result<Connector, BadLedgerUrl> {
+        Connector::new(&self.url, self.password.as_deref(), self.timeout)
+    }
+}
+
 impl fmt::Debug for LedgerSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LedgerSettings")
@@ -89,7 +88,7 @@ impl fmt::Debug for LedgerSettings {
 
 /// A handle to the claims that all instances share in PostgreSQL. Cheap to clone.
 #[derive(Clone)]
-pub struct Ledger(Arc<Inner>, Pin);
+pub(crate) struct Ledger(Arc<Inner>, Pin);
 
 struct Inner {
     connector: Arc<Connector>,
@@ -131,7 +130,7 @@ impl fmt::Debug for Ledger {
 }
 
 /// One for health checks and one for the sweep.
-const BACKGROUND_CONNECTIONS: u32 = 2;
+pub(crate) const BACKGROUND_CONNECTIONS: u32 = 2;
 /// Retry delay suggested to clients when the ledger is unavailable.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
@@ -141,12 +140,12 @@ impl Ledger {
     /// # Errors
     ///
     /// Fails if the URL is invalid or refers to unusable TLS files.
-    pub fn open(
+    pub(crate) fn open(
         settings: LedgerSettings,
         encryptor: Encryptor,
         metrics: Metrics,
     ) -> Result<Self, BadLedgerUrl> {
-        let connector = Connector::of(&settings)?;
+        let connector = settings.connector()?;
         let database = Database {
             system: System::PostgreSql,
             namespace: connector.database(),
@@ -187,23 +186,23 @@ impl Ledger {
     }
 
     /// A handle for checking and migrating the schema.
-    pub fn schema(&self) -> Schema {
+    pub(crate) fn schema(&self) -> Schema {
         Schema::of(self.0.connector.clone())
     }
 
     /// The request timeout.
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.0.settings.timeout
     }
 
     /// Whether the last health check succeeded; `true` before the first.
-    pub fn seems_up(&self) -> bool {
+    pub(crate) fn seems_up(&self) -> bool {
         self.0.up.load(Ordering::Relaxed)
     }
 
     /// The highest epoch seen. Forgetting a key raises the epoch, which invalidates older cache
     /// entries.
-    pub fn epoch(&self) -> i64 {
+    pub(crate) fn epoch(&self) -> i64 {
         self.0.epoch.load(Ordering::Relaxed)
     }
 
@@ -226,7 +225,7 @@ impl Ledger {
 
     /// The highest fencing token a valid receipt can contain. Waits for the first connection,
     /// because the bound depends on the PostgreSQL clock.
-    pub async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
+    pub(crate) async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
         self.0.pool.get(deadline).await.map_err(unavailable)?;
         Ok(self.0.clock.highest_possible_fence())
     }
@@ -260,5 +259,3 @@ fn unavailable(cause: impl fmt::Display) -> Failure {
         cause: Cause::new(cause),
     }
 }
-
-pub use crate::compat::aliases::ledger::*;

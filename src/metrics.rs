@@ -6,25 +6,23 @@
 
 mod calls;
 mod capacity;
-mod gateway;
 mod outcomes;
-mod process;
 mod quorum;
 mod replication;
 mod steps;
 mod uncertain;
 
-pub use calls::{CallMetrics, Code, MethodMetrics, MethodName};
+pub(crate) use calls::{CallMetrics, Code, MethodMetrics, MethodName};
 pub(crate) use capacity::MemorySample;
-pub(crate) use gateway::GatewayMetrics;
-pub use outcomes::TenantLimit;
+pub(crate) use outcomes::TenantLimit;
 
-use crate::domain::claim::ClaimOutcome;
-use crate::domain::lease::{LeaseName, LossReason};
-use crate::domain::lock::AcquireOutcome;
-use crate::domain::name::Tenant;
-use crate::domain::quota::QuotaKind;
 use capacity::CapacityMetrics;
+use claimlock_common::metrics::{latency_histogram, register_process};
+use claimlock_domain::claim::ClaimOutcome;
+use claimlock_domain::lease::{LeaseName, LossReason};
+use claimlock_domain::lock::AcquireOutcome;
+use claimlock_domain::name::Tenant;
+use claimlock_domain::quota::QuotaKind;
 use outcomes::Outcomes;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::Counter;
@@ -44,15 +42,6 @@ type Labels = Vec<(&'static str, String)>;
 type Counters = Family<Labels, Counter>;
 type Histograms = Family<Labels, Histogram, fn() -> Histogram>;
 
-/// The `Content-Type` of [`Metrics::text`].
-pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
-
-/// Buckets for RPC and storage latency, in seconds. Most samples are below a millisecond, and few
-/// exceed the store timeout.
-const LATENCY_BUCKETS: [f64; 15] = [
-    0.0001, 0.000_25, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
-    10.0,
-];
 /// Buckets for lock wait and hold times, in seconds, up to one day.
 const LOCK_BUCKETS: [f64; 30] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0,
@@ -62,7 +51,7 @@ const LOCK_BUCKETS: [f64; 30] = [
 
 /// All metrics of one server instance. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<Inner>);
+pub(crate) struct Metrics(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -95,17 +84,13 @@ struct Inner {
     claim_leases: Gauge,
 }
 
-fn latency_histogram() -> Histogram {
-    Histogram::new(LATENCY_BUCKETS)
-}
-
 fn lock_histogram() -> Histogram {
     Histogram::new(LOCK_BUCKETS)
 }
 
 impl Metrics {
     /// Registers all metrics. `version` is exported in `claimlock_build_info`.
-    pub fn new(version: &'static str, tenants: TenantLimit) -> Self {
+    pub(crate) fn new(version: &'static str, tenants: TenantLimit) -> Self {
         let mut registry = Registry::default();
 
         let handled = Counters::default();
@@ -240,7 +225,7 @@ impl Metrics {
             leases.clone(),
         );
         let leases = |kind: &str| leases.get_or_create_owned(&vec![("kind", kind.to_owned())]);
-        process::register(&mut registry, version);
+        register_process(&mut registry, version, env!("BUILD_COMMIT"));
 
         Self(Arc::new(Inner {
             registry,
@@ -272,7 +257,7 @@ impl Metrics {
     }
 
     /// Encodes all metrics in Prometheus text format 0.0.4, which every scraper supports.
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let mut text = String::with_capacity(64 * 1024);
         match prometheus_text::encode(&mut text, &self.0.registry) {
             Ok(()) => text,
@@ -281,12 +266,15 @@ impl Metrics {
     }
 
     /// Creates the series for the given gRPC methods.
-    pub fn calls(&self, methods: impl IntoIterator<Item = MethodName>) -> CallMetrics {
+    pub(crate) fn calls(&self, methods: impl IntoIterator<Item = MethodName>) -> CallMetrics {
         CallMetrics::new(&self.0.handled, &self.0.handling, methods)
     }
 
     /// Creates one latency series per Redis script, in the order of `names`.
-    pub fn scripts(&self, names: impl IntoIterator<Item = &'static str>) -> Vec<ScriptMetrics> {
+    pub(crate) fn scripts(
+        &self,
+        names: impl IntoIterator<Item = &'static str>,
+    ) -> Vec<ScriptMetrics> {
         let one = |name: &str| {
             let labels = vec![("script", name.to_owned())];
             ScriptMetrics(self.0.store_duration.get_or_create_owned(&labels))
@@ -295,7 +283,7 @@ impl Metrics {
     }
 
     /// Creates one latency series per ledger statement, in the order of `names`.
-    pub fn statements(
+    pub(crate) fn statements(
         &self,
         names: impl IntoIterator<Item = &'static str>,
     ) -> Vec<StatementMetrics> {
@@ -307,7 +295,7 @@ impl Metrics {
     }
 
     /// Records the outcome of a Claim request.
-    pub fn claim(&self, tenant: &Tenant, outcome: &ClaimOutcome) {
+    pub(crate) fn claim(&self, tenant: &Tenant, outcome: &ClaimOutcome) {
         self.0.outcomes.claim(tenant, outcome);
         if let ClaimOutcome::Lost(reason) = outcome {
             self.lost(*reason);
@@ -315,7 +303,7 @@ impl Metrics {
     }
 
     /// Records the outcome and wait time of an AcquireLock request.
-    pub fn acquire_lock(&self, tenant: &Tenant, outcome: &AcquireOutcome, waited: Duration) {
+    pub(crate) fn acquire_lock(&self, tenant: &Tenant, outcome: &AcquireOutcome, waited: Duration) {
         self.0.outcomes.acquire(tenant, outcome);
         match outcome {
             AcquireOutcome::Acquired(acquired) if !acquired.already_held => {
@@ -335,37 +323,37 @@ impl Metrics {
     }
 
     /// Counts a lost lease reported to a client.
-    pub fn lost(&self, reason: LossReason) {
+    pub(crate) fn lost(&self, reason: LossReason) {
         self.0.lost[reason as usize].inc();
     }
 
     /// Counts a request rejected by a quota.
-    pub fn over_quota(&self, kind: QuotaKind) {
+    pub(crate) fn over_quota(&self, kind: QuotaKind) {
         self.0.over_quota[kind as usize].inc();
     }
 
     /// Records the total hold time of a lock.
-    pub fn lock_held(&self, held: Duration) {
+    pub(crate) fn lock_held(&self, held: Duration) {
         self.0.lock_held.observe(held.as_secs_f64());
     }
 
     /// Counts an open connection until the guard is dropped.
-    pub fn connection(&self) -> GaugeGuard {
+    pub(crate) fn connection(&self) -> GaugeGuard {
         GaugeGuard::increment(&self.0.connections)
     }
 
     /// Counts a connection closed because of the connection limit.
-    pub fn connection_rejected(&self, how: ConnectionRejection) {
+    pub(crate) fn connection_rejected(&self, how: ConnectionRejection) {
         self.0.connection_rejected[how as usize].inc();
     }
 
     /// Counts a waiting request until the guard is dropped.
-    pub fn waiter(&self) -> GaugeGuard {
+    pub(crate) fn waiter(&self) -> GaugeGuard {
         GaugeGuard::increment(&self.0.waiters)
     }
 
     /// Counts a lease on a KeepAlive stream until the guard is dropped.
-    pub fn lease(&self, lease: &LeaseName) -> GaugeGuard {
+    pub(crate) fn lease(&self, lease: &LeaseName) -> GaugeGuard {
         GaugeGuard::increment(match lease {
             LeaseName::Lock(..) => &self.0.lock_leases,
             LeaseName::Claim(..) => &self.0.claim_leases,
@@ -373,7 +361,7 @@ impl Metrics {
     }
 
     /// Records the result of a Redis health check.
-    pub fn store_is_up(&self, up: bool) {
+    pub(crate) fn store_is_up(&self, up: bool) {
         self.0.store_up.set(i64::from(up));
     }
 
@@ -390,18 +378,18 @@ impl Metrics {
     }
 
     /// Counts ledger rows processed by the sweeper.
-    pub fn swept(&self, what: SweepAction, rows: u64) {
+    pub(crate) fn swept(&self, what: SweepAction, rows: u64) {
         self.0.swept[what as usize].inc_by(rows);
     }
 
     /// Records the result of a PostgreSQL health check.
-    pub fn ledger_is_up(&self, up: bool) {
+    pub(crate) fn ledger_is_up(&self, up: bool) {
         let series = self.0.ledger_up.get_or_create_owned(&Labels::new());
         series.set(i64::from(up));
     }
 
     /// Records the server certificate's expiry, as time since the Unix epoch.
-    pub fn certificate_expires(&self, at: Duration) {
+    pub(crate) fn certificate_expires(&self, at: Duration) {
         let series = self
             .0
             .certificate_expiry
@@ -414,7 +402,7 @@ impl Metrics {
         clippy::disallowed_methods,
         reason = "Prometheus compares the value with its own wall clock"
     )]
-    pub fn ledger_is_clean(&self) {
+    pub(crate) fn ledger_is_clean(&self) {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let seconds = now.map_or(0, |now| i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
         let series = self.0.ledger_clean.get_or_create_owned(&Labels::new());
@@ -424,7 +412,7 @@ impl Metrics {
 
 /// How a connection was closed at the connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionRejection {
+pub(crate) enum ConnectionRejection {
     /// A new connection was closed immediately.
     Refused,
     /// An unused connection was evicted to admit a new one.
@@ -444,7 +432,7 @@ impl ConnectionRejection {
 
 /// What the sweeper did with a ledger row that was due for cleanup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SweepAction {
+pub(crate) enum SweepAction {
     /// The row was deleted.
     Deleted,
     /// The stored response was erased.
@@ -467,7 +455,7 @@ impl SweepAction {
 
 /// Increments a gauge on creation and decrements it on drop.
 #[derive(Debug)]
-pub struct GaugeGuard(Gauge);
+pub(crate) struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
     fn increment(gauge: &Gauge) -> Self {
@@ -484,22 +472,22 @@ impl Drop for GaugeGuard {
 
 /// The latency histogram of one Redis script.
 #[derive(Clone, Debug)]
-pub struct ScriptMetrics(Histogram);
+pub(crate) struct ScriptMetrics(Histogram);
 
 impl ScriptMetrics {
     /// Records one execution.
-    pub fn took(&self, time: Duration) {
+    pub(crate) fn took(&self, time: Duration) {
         self.0.observe(time.as_secs_f64());
     }
 }
 
 /// The latency histogram of one SQL statement.
 #[derive(Clone, Debug)]
-pub struct StatementMetrics(Histogram);
+pub(crate) struct StatementMetrics(Histogram);
 
 impl StatementMetrics {
     /// Records one execution.
-    pub fn took(&self, time: Duration) {
+    pub(crate) fn took(&self, time: Duration) {
         self.0.observe(time.as_secs_f64());
     }
 }
@@ -507,8 +495,6 @@ impl StatementMetrics {
 fn histograms(one: fn() -> Histogram) -> Histograms {
     Histograms::new_with_constructor(one)
 }
-
-pub use crate::compat::aliases::metrics::*;
 
 #[cfg(test)]
 mod tests {

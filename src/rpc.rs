@@ -25,7 +25,8 @@ mod descriptors;
 mod expansion;
 mod extensions;
 #[cfg(any(fuzzing, test))]
-pub mod fuzzing;
+#[allow(unreachable_pub, reason = "exported only to the fuzzers")]
+pub(crate) mod fuzzing;
 mod graceful_shutdown;
 mod handlers;
 mod methods;
@@ -40,19 +41,22 @@ mod stall_detector;
 mod status;
 mod store_health;
 
-pub use crate::compat::rpc::{proto, serve};
-pub use connection::connection_limit::{ConnectionLimiter, ConnectionSlot};
-pub use connection::settings::ServeSettings;
-pub use connection::tls::{CertificateValidity, Tls, TlsError, inspect_certificate};
-pub use graceful_shutdown::GracefulShutdown;
-pub use handlers::health::Health;
-pub use server::Port;
-pub(crate) use server::{ServeOptions, serve_with};
+pub(crate) use connection::connection_limit::{ConnectionLimiter, ConnectionSlot};
+pub(crate) use connection::settings::ServeSettings;
+pub(crate) use connection::tls::{Tls, TlsError, inspect_certificate};
+pub(crate) use graceful_shutdown::GracefulShutdown;
+pub(crate) use handlers::convert::data_loss::to_proto as data_loss_to_proto;
+pub(crate) use handlers::health::Health;
+pub(crate) use server::{Port, serve};
 
-/// The generated services. Their messages are those of [`claimlock_client::internal::proto`].
-#[allow(dead_code, clippy::all, clippy::pedantic)]
-mod services {
+/// The generated services. Their messages are those of [`claimlock_client::proto`].
+#[allow(
+    dead_code,
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::pedantic
+)]
+pub(crate) mod services {
     tonic::include_proto!("claimlock.v1");
 }
-
-pub use crate::compat::aliases::rpc::*;

@@ -5,18 +5,18 @@ mod arguments;
 pub(crate) mod assembly;
 mod batch;
 mod cache;
-mod capabilities;
+pub(crate) mod capabilities;
 mod claims;
-mod commands;
-mod connector;
+pub(crate) mod commands;
+pub(crate) mod connector;
 mod data_loss;
-pub mod doctor;
-pub mod embedded;
+pub(crate) mod embedded;
 mod errors;
 #[cfg(any(fuzzing, test))]
-pub mod fuzzing;
-mod health;
-mod keys;
+#[allow(unreachable_pub, reason = "exported only to the fuzzers")]
+pub(crate) mod fuzzing;
+pub(crate) mod health;
+pub(crate) mod keys;
 mod leases;
 mod liveness;
 mod lock_store;
@@ -25,36 +25,36 @@ mod lock_views;
 mod locks;
 mod marker;
 mod memory;
-mod pool;
+pub(crate) mod pool;
 mod quorum;
-mod replication;
+pub(crate) mod replication;
 mod reply;
 mod retry;
 mod scan;
 mod scripts;
-mod sharding;
-mod topology;
+pub(crate) mod sharding;
+pub(crate) mod topology;
 mod uncertain;
 mod wakeups;
-mod warnings;
+pub(crate) mod warnings;
 
-use crate::domain::data_loss::KnownLosses;
-use crate::domain::duration::Millis;
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
-use crate::domain::limits::MaxRetention;
 use crate::metrics::{Metrics, ScriptMetrics};
-use crate::trace::{Database, System};
 pub(crate) use activity::Activity;
 pub(crate) use cache::ExpiredHolder;
-pub use cache::{CacheLookup, CacheSubscribers};
+pub(crate) use cache::{CacheLookup, CacheSubscribers};
+use claimlock_common::trace::{Database, System};
+use claimlock_domain::data_loss::KnownLosses;
+use claimlock_domain::duration::Millis;
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::{Cause, CauseKind, Failure, Tier};
+use claimlock_domain::limits::MaxRetention;
 pub(crate) use claims::trace_ended;
 use connector::Connector;
-pub use connector::{BadUrl, ConnectOptions};
+pub(crate) use connector::{BadUrl, ConnectOptions};
 use keys::InstanceId;
-pub use leases::{LeaseStatus, StreamRequest};
+pub(crate) use leases::{LeaseStatus, StreamRequest};
 pub(crate) use lock_store::LockStore;
-pub use locks::{Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter};
+pub(crate) use locks::{Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter};
 pub(crate) use quorum::{MemberState, Quorum, member_name};
 use redis::ConnectionInfo;
 use std::fmt;
@@ -65,15 +65,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use topology::Topology;
-pub use wakeups::WakeUp;
+pub(crate) use wakeups::WakeUp;
 
 /// Connection and retention settings of a [`Store`].
 #[derive(Clone, Debug)]
-pub struct StoreSettings {
+pub(crate) struct StoreSettings {
     /// Number of multiplexed connections per primary.
     pub connections: u32,
     /// Maximum number of concurrent script calls per batch.
-    pub calls_at_once: usize,
+    pub batch_size: usize,
     /// Request timeout.
     pub timeout: Duration,
     /// Retention of spent tokens and of a lock's last fencing token.
@@ -84,11 +84,11 @@ pub struct StoreSettings {
 
 /// A handle to the claims and locks in Redis. Cheap to clone.
 #[derive(Clone)]
-pub struct Store(Arc<StoreInner>);
+pub(crate) struct Store(Arc<StoreInner>);
 
 /// State shared by the clones of a [`Store`].
-pub struct StoreInner {
-    topology: Arc<Topology>,
+pub(crate) struct StoreInner {
+    pub(crate) topology: Arc<Topology>,
     _discovery: AbortOnDropHandle<()>,
     /// Scripts address wake-ups to this ID.
     instance_id: InstanceId,
@@ -140,7 +140,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Store {
     /// Creates a store and connects in the background.
-    pub fn open(
+    pub(crate) fn open(
         options: impl Into<ConnectOptions>,
         settings: StoreSettings,
         encryptor: Encryptor,
@@ -209,18 +209,18 @@ impl Store {
     }
 
     /// The request timeout.
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.settings.timeout
     }
 
     /// The encryptor for data at rest.
-    pub fn encryptor(&self) -> &Encryptor {
+    pub(crate) fn encryptor(&self) -> &Encryptor {
         &self.encryptor
     }
 
     /// The highest fencing token a valid receipt can contain. Waits for the first connection,
     /// because the bound depends on the Redis clock.
-    pub async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
+    pub(crate) async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
         let server = self.topology.wait_for_server(deadline).await;
         let server = server.ok_or_else(|| unavailable("timed out waiting for a connection"))?;
         let seen = self.highest_fence.load(Ordering::Relaxed);
@@ -251,7 +251,3 @@ fn unavailable_because(kind: CauseKind, cause: impl fmt::Display) -> Failure {
         cause: Cause::of_kind(kind, cause),
     }
 }
-
-pub use crate::compat::aliases::store::*;
-
-pub use crate::compat::scripts::*;

@@ -1,9 +1,6 @@
-"""Bare steps, which also run on the client of 0.4.0, or the same steps in a resumable function."""
+"""Bare steps, or the same steps in a resumable function."""
 
 from __future__ import annotations
-
-import threading
-import time
 
 import shop
 
@@ -27,11 +24,9 @@ def place_order(steps: claimlock.Claim | claimlock.Steps, _cart: object = None) 
 
 
 function = None
-if shop.VARIANT in ("resumable", "resend"):
+if shop.VARIANT in ("resumable", "resend", "baseline-function"):
     function = claimlock.Resumable("checkout", place_order, delay=10, strict=True)
     claimlock.Resumer(calls, [function]).start()
-elif shop.VARIANT == "baseline-function":
-    function = claimlock.Resumable("checkout", place_order, delay=10)
 
 
 def checkout(key: str) -> int:
@@ -40,13 +35,3 @@ def checkout(key: str) -> int:
         claimlock.Request(key, json=cart),
         lambda claim: function.run(claim, calls, cart) if function else place_order(claim),
     ).value
-
-
-def resume() -> None:
-    """0.5.0 has no Resumer."""
-    while function and shop.VARIANT == "baseline-function":
-        function.resume(calls)
-        time.sleep(5)
-
-
-threading.Thread(target=resume, daemon=True).start()

@@ -2,7 +2,7 @@
 # Compares Claimlock with alternatives, and optionally with a baseline build, interleaved in one run. Prints ratios of medians
 # and any failed calls. A full run takes about 20 minutes, or twice that with a baseline, and draws docs/images/comparison.svg.
 #
-#   --baseline REF   also measures the server and clients of this commit (0.2.0 is 8162bfa, 0.3.0 is fe242b28). A row has
+#   --baseline REF   also measures the server and clients of this commit (0.7.0 is 8f129467). A row has
 #                    regressed if it is worse than the baseline's by more than TOLERANCE (0.2), which allows for noise
 #   --check          fails if a row has regressed or a call failed
 #   --only LIST      comma-separated: middleware (or express, fastapi, go, spring), unary, traces, pipeline, locks,
@@ -12,7 +12,7 @@
 #
 # CLAIMLOCK and BASELINE_CLAIMLOCK select prebuilt servers, which must have the same build profile. This runs no cargo build:
 #
-#   CLAIMLOCK=/path/to/new BASELINE_CLAIMLOCK=/path/to/old benches/compare/run.sh --baseline 8162bfa --no-rivals --only unary
+#   CLAIMLOCK=/path/to/new BASELINE_CLAIMLOCK=/path/to/old benches/compare/run.sh --baseline 8f129467 --no-rivals --only unary
 #
 # docs/performance.md describes the alternatives. Needs redis-server, redis-cli and jq, and `make clients`. Comparisons with etcd,
 # Node.js, Go or Java are skipped if it is missing. ROUNDS (5) and SECONDS_EACH (3) set the duration.

@@ -120,7 +120,6 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		}
 
 		rotated := failure.Code == codes.Unauthenticated && c.credentials.get(0) != credentials
-		upgrading := failure.Code == codes.Unimplemented && method == watchLockMethod
 		overQuota := failure.Code == codes.ResourceExhausted && failure.RetryAfter > 0
 		if resume := earliest(time.Now().Add(failure.RetryAfter), callerWaitEnd); isOverload(failure) && resume.After(waitEnd) {
 			limit = c.deadline(ctx, resume)
@@ -139,7 +138,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
 		spendsBudget := isOverload(failure) || failure.Code == codes.DeadlineExceeded && c.limiter.isActive(time.Now())
-		if !(rotated || upgrading || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
+		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
 			limited && spendsBudget && !c.limiter.mayRetry() {
 			return sent, c.limiter.explain(time.Now(), method, last)
 		}
@@ -217,7 +216,7 @@ func mergeFailures(earlier, latest *RPCError) *RPCError {
 		return latest
 	}
 	merged := *latest
-	if latest.Code == codes.DeadlineExceeded && (earlier.Is(ErrUnavailable) || earlier.Code == codes.Unimplemented) {
+	if latest.Code == codes.DeadlineExceeded && earlier.Is(ErrUnavailable) {
 		merged = *earlier
 	}
 	merged.noEffect = earlier.noEffect && latest.noEffect

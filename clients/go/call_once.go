@@ -27,8 +27,8 @@ type Call[T any] struct {
 	// that is delayed for longer then happens twice. It must be at least the lease.
 	RerunAfter time.Duration
 	// ResendWithin, unless it is zero, states that Run sends the reference as an idempotency key, which the provider keeps
-	// for twice this time. Within it, a call that Recover does not find is sent again at once. It needs application
-	// schema 3, and cannot be combined with RerunAfter.
+	// for twice this time. Within it, a call that Recover does not find is sent again at once. It cannot be
+	// combined with RerunAfter.
 	ResendWithin time.Duration
 }
 
@@ -76,7 +76,7 @@ func callBody[T any](ctx context.Context, call Call[T]) func(*step) (T, error) {
 			s.arguments["rerun_after_ms"] = call.RerunAfter.Milliseconds()
 		}
 		if call.ResendWithin != 0 {
-			s.arguments["version"], s.arguments["resend_within_ms"] = resendSchemaVersion, call.ResendWithin.Milliseconds()
+			s.arguments["resend_within_ms"] = call.ResendWithin.Milliseconds()
 		}
 		defer i.withdraw(ctx)
 		defer i.disconnect()
@@ -161,7 +161,7 @@ func (c Call[T]) send(ctx context.Context, i *invocation, tries int) (zero T, er
 	return zero, err
 }
 
-// markUnsent works on schema 1, unlike a withdrawal. It is never retried, because there it could match a later invocation.
+// markUnsent makes one try. If that gets no answer, a withdrawal follows.
 func (i *invocation) markUnsent(ctx context.Context, tries int) error {
 	ctx, cancel := outlast(ctx, statementTimeout)
 	defer cancel()

@@ -176,7 +176,7 @@ func (c *Claim) DownstreamKey(name string) string {
 }
 
 // Reference returns an ID of 32 hex digits to send to a provider. It is the same for every attempt and in every Claimlock
-// client, whether or not that sets the tenant. It fails if the claim is nil, or the server is older than 0.4.0.
+// client, whether or not that sets the tenant. It fails if the claim is nil, or the server sent no identity.
 func (c *Claim) Reference(name string) (string, error) {
 	if c == nil {
 		return "", errNoClaim
@@ -187,7 +187,7 @@ func (c *Claim) Reference(name string) (string, error) {
 
 func (c *Claim) reference(name string) (string, error) {
 	if len(c.identity) == 0 || len(c.requestDigest) == 0 {
-		return "", errOlderServer
+		return "", errNoIdentity
 	}
 	return referenceOf(c.identity, name), nil
 }

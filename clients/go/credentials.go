@@ -10,7 +10,10 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 	"google.golang.org/grpc/metadata"
 )
 
@@ -114,17 +117,26 @@ func (s *credentialSource) loadTLS() (err error) {
 	return nil
 }
 
-// readOptional returns a file's text without a byte order mark or surrounding space, or "" if there is no name.
+// readOptional returns a file's text without surrounding space, or "" if there is no name. The file is UTF-8, unless a
+// byte order mark declares UTF-16.
 func readOptional(name string) (string, error) {
 	if name == "" {
 		return "", nil
 	}
 	data, err := os.ReadFile(name)
-	text := strings.TrimSpace(strings.TrimPrefix(string(data), "\ufeff"))
-	if err == nil && text == "" {
-		err = fmt.Errorf("%s is empty", name)
+	if err != nil {
+		return "", err
 	}
-	return text, err
+	text, _, err := transform.String(unicode.BOMOverride(transform.Nop), string(data))
+	switch text = strings.TrimSpace(text); {
+	case err != nil || strings.ContainsRune(text, utf8.RuneError):
+		return "", fmt.Errorf("%s is not UTF-8, or UTF-16 with a byte order mark", name)
+	case strings.Contains(text, "\ufeff"): // The PEM parser would silently skip the certificate that follows it.
+		return "", fmt.Errorf("%s has a byte order mark after its start", name)
+	case text == "":
+		return "", fmt.Errorf("%s is empty", name)
+	}
+	return text, nil
 }
 
 func isPrintableASCII(text string) bool {

@@ -45,8 +45,9 @@ var (
 )
 
 var (
-	errNoClaim     = fmt.Errorf("%w: this request has no claim; protect it with middleware, without Optional or FailOpen", ErrUsage)
-	errOlderServer = fmt.Errorf("%w: Once, CallOnce, Reference and Fence need server version 0.4.0 or newer", ErrUsage)
+	errNoClaim    = fmt.Errorf("%w: this request has no claim; protect it with middleware, without Optional or FailOpen", ErrUsage)
+	errNoIdentity = fmt.Errorf("%w: the server sent no identity for this claim", ErrUsage)
+	errNoTenant   = fmt.Errorf("%w: the server sent no tenant for this lock", ErrUsage)
 )
 
 // The losses that a lock's holder causes itself.
@@ -207,8 +208,7 @@ func rpcError(err error) *RPCError {
 		switch detail := detail.(type) {
 		case *errdetails.ErrorInfo:
 			e.Reason = detail.Reason
-			// Servers up to 0.3.0 report it only in the message.
-			e.notExecuted = detail.Metadata["not_executed"] == "true" || strings.HasSuffix(e.Message, "; the request was not executed")
+			e.notExecuted = detail.Metadata["not_executed"] == "true"
 		case *errdetails.RetryInfo:
 			e.RetryAfter = detail.RetryDelay.AsDuration()
 		}

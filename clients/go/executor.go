@@ -16,10 +16,8 @@ import (
 )
 
 const (
-	// schemaVersion is the version of `claimlock schema` that this client needs, except for a Resumable.
-	schemaVersion          = 1
-	resumableSchemaVersion = 2
-	resendSchemaVersion    = 3
+	// schemaVersion is the version of `claimlock schema` that this client needs.
+	schemaVersion = 4
 	// statementTimeout limits the statements that ignore the caller's cancellation.
 	statementTimeout = 10 * time.Second
 )
@@ -130,7 +128,12 @@ func callSQL(ctx context.Context, db Executor, function string, arguments any, m
 	for i := range args {
 		placeholders[i] = "$" + strconv.Itoa(i+1)
 	}
-	text, err := db.QueryText(ctx, "SELECT "+function+"("+strings.Join(placeholders, ", ")+")", args...)
+	statement := "SELECT " + function + "(" + strings.Join(placeholders, ", ") + ")"
+	if strings.HasPrefix(function, "claimlock_take") {
+		// A resumer's poll has no version parameter. This makes an older schema refuse it before it counts a try.
+		statement += fmt.Sprintf(" FROM claimlock_enter(CAST(json_build_object('version', %d) AS text))", schemaVersion)
+	}
+	text, err := db.QueryText(ctx, statement, args...)
 	if err != nil {
 		return reply, databaseError(ctx, err)
 	}

@@ -39,7 +39,7 @@ func fence(ctx context.Context, tx any, locks []*Lock, loss func() error, option
 			return fmt.Errorf("%w: fence needs an exclusive lock, but %q is shared", ErrUsage, l.lease.ref.GetLock().Resource)
 		}
 		if l.tenant == "" {
-			return errOlderServer
+			return errNoTenant
 		}
 	}
 	db, err := databaseOf(tx)

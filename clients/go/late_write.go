@@ -56,8 +56,6 @@ func (w *lateWrite) report(ctx context.Context, err error) {
 		return
 	case w.function == recordFunction:
 		message = "the result of a call was not recorded, so the next attempt will look it up"
-	case sqlState(err) == "42883":
-		message = "a call that was not sent may stay pending; apply the output of a newer `claimlock schema` to prevent this"
 	default:
 		message = fmt.Sprintf("a call that was not sent may stay pending; to allow another try, run SELECT claimlock_resolve_unsent('%s', '%s');",
 			w.reference, w.arguments["invocation"])

@@ -113,7 +113,7 @@ func (r *Resumable[In, Out]) open(ctx context.Context, s *step, input In) (sqlRe
 	if err != nil {
 		return sqlReply{}, fmt.Errorf("%w: the input of %q cannot be stored: %w", ErrUsage, r.name, err)
 	}
-	s.arguments["version"], s.arguments["function"] = resumableSchemaVersion, r.name
+	s.arguments["function"] = r.name
 	s.arguments["delay_ms"], s.arguments["give_up_ms"] = r.options.Delay.Milliseconds(), r.options.GiveUpAfter.Milliseconds()
 	return queryAlone(ctx, s.db, "claimlock_open", s.arguments, text)
 }
@@ -204,9 +204,7 @@ func (r *Resumable[In, Out]) resumeTaken(ctx context.Context, db database, taken
 		return true
 	}
 	slog.WarnContext(ctx, "claimlock: resumed function failed", "name", s.name, "reference", s.arguments["id"], "error", err)
-	if taken.Ticket != "" { // Schema 2 issues no tickets, and stores no errors.
-		_ = withoutPanic(func() error { reportFailure(ctx, s, err); return nil })
-	}
+	_ = withoutPanic(func() error { reportFailure(ctx, s, err); return nil })
 	return false
 }
 

@@ -4,7 +4,7 @@
 
   <groupId>io.claimlock</groupId>
   <artifactId>claimlock-parent</artifactId>
-  <version>0.7.0</version>
+  <version>0.8.0</version>
   <packaging>pom</packaging>
   <name>${project.artifactId}</name>
   <description>Java client for Claimlock: idempotency keys and distributed locks</description>

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::rpc::fuzzing::json(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::testing::fuzz_json(data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::store::fuzzing::reply(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::testing::fuzz_reply(data));

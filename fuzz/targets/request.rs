@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::rpc::fuzzing::request(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::testing::fuzz_request(data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock::domain::fuzzing::stored(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| claimlock_domain::fuzzing::stored(data));

@@ -1,5 +1,5 @@
 -- Merges an instance's records of data loss into the stored ones, and writes only if that changes them.
---   KEYS[1] hash of the records by ID (src/domain/data_loss.rs)
+--   KEYS[1] hash of the records by ID (crates/domain/src/data_loss.rs)
 --   ARGV[1] JSON array of the instance's records   ARGV[2] retention of a new record, ms
 -- Returns each unexpired record as JSON.
 

@@ -5,9 +5,8 @@ use super::credentials_file::{self, ParseError};
 use super::identity::{Caller, Identity, Rejection};
 use super::keys::KeySourceError;
 use super::{Contents, PresentedCredentials, ReadError, WatchedFiles};
-use crate::domain::failure::Failure;
-use crate::domain::permit::Permit;
 use arc_swap::ArcSwap;
+use claimlock_domain::permit::Permit;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Authenticates callers against the active credentials. Cheap to clone.
 #[derive(Clone)]
-pub struct Authenticator(Arc<Inner>);
+pub(crate) struct Authenticator(Arc<Inner>);
 
 struct Inner {
     anonymous: Arc<Identity>,
@@ -58,7 +57,7 @@ struct CredentialSource {
 
 impl Authenticator {
     /// Disables authentication: every caller has all permissions.
-    pub fn open() -> Self {
+    pub(crate) fn open() -> Self {
         Self(Arc::new(Inner {
             anonymous: Arc::new(Identity::without_credential(Permit::everything())),
             source: None,
@@ -70,7 +69,7 @@ impl Authenticator {
     /// # Errors
     ///
     /// Fails if the file is unreadable or invalid.
-    pub fn guarded(path: PathBuf) -> Result<Self, CredentialsError> {
+    pub(crate) fn guarded(path: PathBuf) -> Result<Self, CredentialsError> {
         let (files, contents) = WatchedFiles::open(vec![path.clone()])?;
         let credentials = read(&path, &contents, &Credentials::default())?;
         tracing::info!(
@@ -93,18 +92,8 @@ impl Authenticator {
         })))
     }
 
-    /// Identifies the caller. An expired credential may be returned, but fails every permission
-    /// check.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the credential is missing or unknown.
-    pub fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Caller, Failure> {
-        self.identify(presented)
-            .map_err(|_| Failure::CredentialInvalid)
-    }
-
-    /// Like [`Self::authenticate`], but distinguishes failures that a JWKS refresh may resolve.
+    /// Identifies the caller, or says whether a JWKS refresh may resolve the failure. An expired
+    /// credential may be returned, but fails every permission check.
     pub(crate) fn identify(
         &self,
         presented: PresentedCredentials<'_>,
@@ -124,20 +113,8 @@ impl Authenticator {
         }
     }
 
-    /// If authentication failed on an unknown JWT signing key, returns a future that waits for the
-    /// next JWKS refresh, after which a retry may succeed.
-    pub fn pending_key_refresh(
-        &self,
-        presented: PresentedCredentials<'_>,
-    ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        match self.identify(presented) {
-            Err(Rejection::UnknownKey(refresh)) => refresh.try_wait(),
-            Ok(_) | Err(Rejection::Invalid) => None,
-        }
-    }
-
     /// The caller for methods that need no authentication.
-    pub fn anonymous(&self) -> Caller {
+    pub(crate) fn anonymous(&self) -> Caller {
         Caller(self.0.anonymous.clone())
     }
 }

@@ -1,7 +1,7 @@
 //! Matches client certificates by subject alternative name (SAN; RFC 5280, section 4.2.1.6). The
 //! common name is ignored.
 
-use crate::domain::permit::Permit;
+use claimlock_domain::permit::Permit;
 use std::time::SystemTime;
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
@@ -130,7 +130,7 @@ fn capture<'a>(pattern: &str, placeholder: &str, part: &'a str) -> Option<&'a st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::permit::{Role, TenantPattern};
+    use claimlock_domain::permit::{Role, TenantPattern};
     use rcgen::{CertificateParams, KeyPair, SanType};
 
     fn certificate(names: Vec<SanType>) -> Vec<u8> {

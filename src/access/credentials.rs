@@ -7,7 +7,7 @@ use super::identity::{Caller, Identity, Rejection};
 use super::jwt::JwtRule;
 use super::keys::{KeyRefresh, KeySourceError};
 use super::token::Digest;
-use crate::domain::permit::Permit;
+use claimlock_domain::permit::Permit;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -33,7 +33,7 @@ pub(super) struct Credential {
 
 /// A snapshot of the active credentials.
 #[derive(Debug, Default)]
-pub struct Credentials {
+pub(crate) struct Credentials {
     /// By name.
     all: HashMap<Arc<str>, ActiveCredential>,
     tokens: HashMap<Digest, Arc<Identity>>,
@@ -110,7 +110,7 @@ impl Credentials {
     }
 
     /// The number of credentials.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.all.len()
     }
 
@@ -183,7 +183,7 @@ fn bearer(authorization: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
     use crate::access::identity::now;
-    use crate::domain::permit::{Role, TenantPattern};
+    use claimlock_domain::permit::{Role, TenantPattern};
     use std::time::{Duration, UNIX_EPOCH};
 
     fn credential(name: &str, token: &str, role: Role) -> Credential {

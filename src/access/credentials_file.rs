@@ -5,7 +5,8 @@ mod jwt;
 
 use super::credentials::{Credential, Proof};
 use super::token::Digest;
-use crate::domain::permit::{Permit, Role, TenantPattern};
+use claimlock_common::text_file;
+use claimlock_domain::permit::{Permit, Role, TenantPattern};
 use serde::Deserialize;
 use std::collections::HashSet;
 use std::fmt;
@@ -64,7 +65,7 @@ impl fmt::Display for CredentialEntry<'_> {
 /// # Errors
 ///
 /// Returns the first error found.
-pub fn check(text: &str) -> Result<(), ParseError> {
+pub(crate) fn check(text: &str) -> Result<(), ParseError> {
     read(text.as_bytes()).map(|_| ())
 }
 
@@ -121,11 +122,11 @@ impl TokenEntry {
 
 /// Parses all credentials in a file.
 pub(super) fn read(text: &[u8]) -> Result<Vec<Credential>, ParseError> {
-    let text = std::str::from_utf8(text).map_err(|error| ParseError {
-        line: line_at(text, error.valid_up_to()),
-        problem: "invalid UTF-8".to_owned(),
+    let text = text_file::decode(text).map_err(|error| ParseError {
+        line: error.line,
+        problem: error.problem.to_owned(),
     })?;
-    parse(text).map_err(|problem| ParseError {
+    parse(&text).map_err(|problem| ParseError {
         line: line_at(text.as_bytes(), problem.at),
         problem: problem.message,
     })

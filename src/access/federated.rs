@@ -177,7 +177,7 @@ mod tests {
     use super::super::{PresentedCredentials, credentials_file};
     use super::*;
     use crate::access::jwt::issuer::{Issuer, in_seconds, jwks};
-    use crate::domain::permit::{Permit, Role, TenantPattern};
+    use claimlock_domain::permit::{Permit, Role, TenantPattern};
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -370,7 +370,7 @@ mod tests {
     fn cache_is_bounded_and_keeps_recent() {
         let mut cached = IdentityCache::default();
         let identity = Arc::new(Identity::without_credential(
-            crate::domain::permit::Permit::nothing(),
+            claimlock_domain::permit::Permit::nothing(),
         ));
         let digest = |number: usize| Digest::of(&number.to_be_bytes());
         for number in 0..3 * GENERATION_SIZE {

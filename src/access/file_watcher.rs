@@ -1,6 +1,5 @@
 //! Watches files for changes by polling their contents.
 
-use crate::text_file;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,8 +8,8 @@ use std::time::Duration;
 /// reliably.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The contents of each watched file, in the order of the paths, without byte order marks.
-pub type Contents = Vec<Vec<u8>>;
+/// The bytes of each watched file, in the order of the paths.
+pub(crate) type Contents = Vec<Vec<u8>>;
 
 /// An error reading a file.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +21,7 @@ pub struct ReadError {
 
 /// Files that are reloaded together, such as a certificate and its key.
 #[derive(Debug)]
-pub struct WatchedFiles {
+pub(crate) struct WatchedFiles {
     paths: Vec<PathBuf>,
     seen: Contents,
     unreadable: Vec<PathBuf>,
@@ -34,9 +33,9 @@ impl WatchedFiles {
     /// # Errors
     ///
     /// Fails if a file cannot be read.
-    pub fn open(paths: Vec<PathBuf>) -> Result<(Self, Contents), ReadError> {
+    pub(crate) fn open(paths: Vec<PathBuf>) -> Result<(Self, Contents), ReadError> {
         let read = |path: &PathBuf| {
-            text_file::read(path).map_err(|error| ReadError {
+            std::fs::read(path).map_err(|error| ReadError {
                 path: path.clone(),
                 error,
             })
@@ -71,12 +70,12 @@ impl WatchedFiles {
 
     /// Waits for a change and returns the new contents. Two consecutive polls must agree, to avoid
     /// partial writes. An unreadable file is treated as unchanged.
-    pub async fn changed(&mut self) -> Contents {
+    pub(crate) async fn changed(&mut self) -> Contents {
         let mut last = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let paths = self.paths.clone();
-            let read = move || paths.iter().map(text_file::read).collect::<Vec<_>>();
+            let read = move || paths.iter().map(std::fs::read).collect::<Vec<_>>();
             let Ok(read) = tokio::task::spawn_blocking(read).await else {
                 continue;
             };

@@ -1,8 +1,8 @@
 //! Authenticated callers, and the validity of their credentials.
 
 use super::keys::KeyRefresh;
-use crate::domain::failure::Failure;
-use crate::domain::permit::{Permit, Role};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::permit::{Permit, Role};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -108,21 +108,21 @@ fn is_expired(until: Option<SystemTime>) -> bool {
 
 /// The authenticated or anonymous sender of a request. Cheap to clone.
 #[derive(Clone)]
-pub struct Caller(pub(super) Arc<Identity>);
+pub(crate) struct Caller(pub(super) Arc<Identity>);
 
 impl Caller {
     /// The credential's name, or `None` for an anonymous caller.
-    pub fn credential(&self) -> Option<&Arc<str>> {
+    pub(crate) fn credential(&self) -> Option<&Arc<str>> {
         self.0.expiry.as_ref().map(|_| self.0.permit.name())
     }
 
     /// Whether the caller has a credential, which may expire or be revoked mid-request.
-    pub fn has_credential(&self) -> bool {
+    pub(crate) fn has_credential(&self) -> bool {
         self.0.expiry.is_some()
     }
 
     /// The caller's permissions while its credential is valid.
-    pub fn permit(&self) -> &Permit {
+    pub(crate) fn permit(&self) -> &Permit {
         &self.0.permit
     }
 
@@ -131,7 +131,7 @@ impl Caller {
     /// # Errors
     ///
     /// Fails if it has expired or was revoked.
-    pub fn check_valid(&self) -> Result<(), Failure> {
+    pub(crate) fn check_valid(&self) -> Result<(), Failure> {
         match self.0.is_expired() {
             true => Err(Failure::CredentialInvalid),
             false => Ok(()),
@@ -143,7 +143,7 @@ impl Caller {
     /// # Errors
     ///
     /// Fails if permission is denied or the credential is no longer valid.
-    pub fn admit(&self, role: Role, tenant: &mut String) -> Result<(), Failure> {
+    pub(crate) fn admit(&self, role: Role, tenant: &mut String) -> Result<(), Failure> {
         self.check_valid()?;
         self.0.permit.admit(role, tenant)
     }
@@ -153,13 +153,13 @@ impl Caller {
     /// # Errors
     ///
     /// Fails if permission is denied or the credential is no longer valid.
-    pub fn has(&self, role: Role) -> Result<(), Failure> {
+    pub(crate) fn has(&self, role: Role) -> Result<(), Failure> {
         self.check_valid()?;
         self.0.permit.has(role)
     }
 
     /// Waits until the credential expires or is revoked.
-    pub async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         let Some(expiry) = &self.0.expiry else {
             return std::future::pending().await;
         };

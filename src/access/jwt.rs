@@ -11,7 +11,7 @@ pub(super) use claims::{ClaimMap, ClaimPath};
 
 use super::identity::now;
 use super::keys::{Key, KeySource, Keys};
-use crate::domain::permit::Permit;
+use claimlock_domain::permit::Permit;
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation};
 use serde::Deserialize;

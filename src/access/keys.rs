@@ -3,8 +3,8 @@
 mod fetch;
 mod set;
 
-pub use fetch::FetchError;
-pub use set::JwksError;
+pub(crate) use fetch::FetchError;
+pub(crate) use set::JwksError;
 pub(super) use set::Key;
 
 use super::{ReadError, WatchedFiles};

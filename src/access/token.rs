@@ -22,15 +22,8 @@ impl Digest {
     }
 
     /// Parses 64 hexadecimal digits.
-    pub fn parse(hex: &str) -> Option<Self> {
-        let mut bytes = [0; 32];
-        if hex.len() != 2 * bytes.len() || !hex.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return None;
-        }
-        for (byte, at) in bytes.iter_mut().zip((0..).step_by(2)) {
-            *byte = u8::from_str_radix(&hex[at..at + 2], 16).ok()?;
-        }
-        Some(Self(bytes))
+    pub fn parse(text: &str) -> Option<Self> {
+        hex::FromHex::from_hex(text).ok().map(Self)
     }
 }
 
@@ -51,7 +44,7 @@ impl Hash for Digest {
 /// Formats as hexadecimal, for the credentials file.
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -62,11 +55,11 @@ impl fmt::Debug for Digest {
 }
 
 /// A newly generated token. It does not implement `Debug`, to keep it out of logs.
-pub struct NewToken(String);
+pub(crate) struct NewToken(String);
 
 impl NewToken {
     /// Generates a token with 256 bits from the system's random number generator.
-    pub fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         use base64::Engine as _;
         use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
@@ -78,12 +71,12 @@ impl NewToken {
     }
 
     /// The secret token, to give to the client.
-    pub fn expose(&self) -> &str {
+    pub(crate) fn expose(&self) -> &str {
         &self.0
     }
 
     /// The digest to store in the credentials file.
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         Digest::of(self.0.as_bytes())
     }
 }

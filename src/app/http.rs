@@ -1,7 +1,7 @@
 //! The HTTP server for health probes and metrics.
 
 use super::readiness::Readiness;
-use crate::metrics::{self, Metrics};
+use crate::metrics::Metrics;
 use crate::rpc::{ConnectionLimiter, ConnectionSlot, Health};
 use crate::store::Store;
 use axum::Router;
@@ -132,7 +132,7 @@ fn describe(readiness: Readiness) -> (StatusCode, &'static str) {
 
 async fn text(State(state): State<HttpState>) -> impl IntoResponse {
     (
-        [(CONTENT_TYPE, metrics::CONTENT_TYPE)],
+        [(CONTENT_TYPE, claimlock_common::metrics::CONTENT_TYPE)],
         state.metrics.text(),
     )
 }

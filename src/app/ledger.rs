@@ -2,9 +2,9 @@
 
 use super::Error;
 use crate::config::Config;
-use crate::domain::duration::Millis;
-use crate::domain::limits::Limits;
 use crate::ledger::{Ledger, LedgerSettings, MigrateError};
+use claimlock_domain::duration::Millis;
+use claimlock_domain::limits::Limits;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 

@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{SettingsError, Warning};
-use crate::domain::encryption::Encryptor;
-use crate::text_file;
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{SettingsError, Warning};
+use claimlock_common::text_file;
+use claimlock_domain::encryption::Encryptor;
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Encryption at rest",

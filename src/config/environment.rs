@@ -1,15 +1,10 @@
-//! Reads the OpenTelemetry variables, and warns about unknown `CLAIMLOCK_` variables.
+//! Warns about unknown `CLAIMLOCK_` variables.
 
-use crate::trace::TraceSettings;
+use claimlock_common::settings::{PREFIX, Warning};
 use std::ffi::OsString;
-use std::fmt;
-use std::time::Duration;
-
-/// The prefix of Claimlock's environment variables.
-pub const PREFIX: &str = "CLAIMLOCK_";
 
 /// Variables that clients read, or that `once` and `lock` set for a job. `serve` ignores them.
-pub const CLIENT_VARIABLES: [&str; 14] = [
+pub(crate) const CLIENT_VARIABLES: [&str; 15] = [
     "CLAIMLOCK_ENDPOINT",
     "CLAIMLOCK_TENANT",
     "CLAIMLOCK_CREDENTIAL",
@@ -22,53 +17,10 @@ pub const CLIENT_VARIABLES: [&str; 14] = [
     "CLAIMLOCK_RESOURCE",
     "CLAIMLOCK_TOKEN",
     "CLAIMLOCK_FENCING_TOKEN",
+    "CLAIMLOCK_FENCING_TOKENS",
     "CLAIMLOCK_ATTEMPT",
     "CLAIMLOCK_TAKEN_OVER",
 ];
-
-/// A non-fatal configuration problem, logged once logging has started.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Warning {
-    /// The variables, setting or file concerned.
-    pub about: Vec<String>,
-    /// The problem and its fix.
-    pub advice: &'static str,
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.about.join(", "), self.advice)
-    }
-}
-
-/// Trace export settings from the OpenTelemetry variables.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Traces {
-    /// OTLP over gRPC; over HTTP otherwise.
-    pub grpc: bool,
-    /// Whether the endpoint uses TLS.
-    pub tls: bool,
-    /// The export timeout of one batch.
-    pub timeout: Duration,
-    /// The sampling ratio of root traces, if the sampler is parent-based.
-    pub kept: Option<f64>,
-}
-
-/// Reads the trace export settings, and warns about invalid ones.
-pub(crate) fn traces() -> (Option<Traces>, Vec<Warning>) {
-    let settings = TraceSettings::read(&|name| std::env::var_os(name)?.into_string().ok());
-    let traces = settings.is_enabled.then(|| Traces {
-        grpc: settings.grpc,
-        tls: settings.uses_tls(),
-        timeout: settings.timeout,
-        kept: settings.parent_based.then_some(settings.ratio),
-    });
-    let warnings = settings.warnings.into_iter().map(|(name, advice)| Warning {
-        about: vec![name],
-        advice,
-    });
-    (traces, warnings.collect())
-}
 
 pub(super) const UNKNOWN: &str =
     "unknown environment variables are ignored; claimlock serve --help lists the known ones";
@@ -84,9 +36,7 @@ pub(super) fn unknown_variables(
     let mut injected = Vec::new();
     for (name, value) in environment {
         let name = name.to_string_lossy().into_owned();
-        // The length of the public array is part of its type, so it cannot grow.
-        let is_clients = CLIENT_VARIABLES.contains(&&*name) || name == "CLAIMLOCK_FENCING_TOKENS";
-        if !name.starts_with(PREFIX) || known(&name) || is_clients {
+        if !name.starts_with(PREFIX) || known(&name) || CLIENT_VARIABLES.contains(&&*name) {
             continue;
         }
         if is_injected_by_kubernetes(&name, &value.to_string_lossy()) {

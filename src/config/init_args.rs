@@ -2,10 +2,11 @@
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use super::file::ConfigFile;
-use super::setting::Setting;
-use super::sources::RawValues;
-use super::{Config, SettingsError, flags, resolve, schema};
+use super::{Config, resolve, schema};
+use claimlock_common::settings::file::ConfigFile;
+use claimlock_common::settings::setting::Setting;
+use claimlock_common::settings::sources::RawValues;
+use claimlock_common::settings::{SettingsError, flags};
 
 /// Each has its own help, because `init` gives some of them another meaning or default.
 const SETTINGS: [(&str, &str); 13] = [
@@ -41,7 +42,8 @@ pub(crate) struct InitArgs(RawValues);
 
 fn settings() -> impl Iterator<Item = (&'static Setting, &'static str)> {
     SETTINGS.into_iter().map(|(name, help)| {
-        let setting = schema::settings(schema::SERVER).find(|setting| setting.name == name);
+        let setting = claimlock_common::settings::setting::settings(schema::SERVER)
+            .find(|setting| setting.name == name);
         (setting.expect("it is a server setting"), help)
     })
 }

@@ -1,15 +1,14 @@
 //! Settings of the PostgreSQL ledger.
 
-mod defaults;
-
 use std::fmt;
 use std::time::Duration;
 
-use super::redis_url::HIDDEN;
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{Origin, SettingsError, Warning};
-use crate::endpoint::connection_string::{self, ConnectionString};
+use claimlock_common::postgres::connection_string;
+use claimlock_common::postgres::connection_string::ConnectionString;
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{LedgerUrl, Origin, SettingsError, Warning, values};
+use claimlock_domain::data_loss::Standbys;
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Ledger",
@@ -155,14 +154,13 @@ pub(super) fn warning(access: &LedgerAccess) -> Option<Warning> {
     })
 }
 
-const UNVERIFIED_SSL: &str = "ssl=true encrypts, but does not verify who the server is; replace it \
-    with sslmode=verify-full&sslrootcert=system, or with your CA's file instead of system";
-
-impl Warning {
-    /// Whether it is about `ssl=true`, which is released and so must not fail `doctor --strict`.
-    pub(crate) fn is_about_unverified_ssl(&self) -> bool {
-        self.advice == UNVERIFIED_SSL
-    }
+pub(super) fn standbys(text: &str) -> Result<Standbys, String> {
+    let choices = [
+        ("auto", Standbys::Auto),
+        ("asynchronous", Standbys::Asynchronous),
+        ("synchronous", Standbys::Synchronous),
+    ];
+    values::one_of(text, &choices)
 }
 
 /// Connection settings of the ledger.
@@ -187,7 +185,7 @@ impl LedgerAccess {
         let Some(url) = &self.url else {
             return Vec::new();
         };
-        let written = ConnectionString::parse(&url.text);
+        let written = ConnectionString::parse(url.expose());
         let names_server = url.names_host || written.is_ok_and(|w| w.get("hostaddr").is_some());
         // The database defaults to the user's name.
         let user_selects = url.parameters.get("dbname").is_none();
@@ -206,141 +204,5 @@ impl fmt::Debug for LedgerAccess {
             .field("timeout", &self.timeout)
             .field("may_migrate", &self.may_migrate)
             .finish_non_exhaustive()
-    }
-}
-
-/// A PostgreSQL connection string: `postgres://user@host/database`, or libpq's `key=value` pairs.
-///
-/// `Debug` and `Display` hide the password; only [`LedgerUrl::expose`] shows it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct LedgerUrl {
-    text: String,
-    /// Includes the defaults from the environment.
-    parameters: ConnectionString,
-    /// The `PG*` variables that supplied a default.
-    variables: Vec<&'static str>,
-    /// Whether `text` has a host.
-    names_host: bool,
-    /// Only for `compat`: the released `Settings` carry `--ledger-cache-ttl` here.
-    pub(crate) released_cache_ttl: Option<Duration>,
-}
-
-impl LedgerUrl {
-    /// Checks the syntax and the parameter names. The ledger validates the values.
-    ///
-    /// # Errors
-    ///
-    /// If the text is invalid. The error omits it, since its password cannot be redacted reliably.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let parameters = ConnectionString::parse(text)?;
-        Ok(Self {
-            text: text.to_owned(),
-            names_host: parameters.get("host").is_some(),
-            parameters,
-            variables: Vec::new(),
-            released_cache_ttl: None,
-        })
-    }
-
-    /// Sets the omitted parameters as libpq does, but not from the `ignored` variables.
-    pub(super) fn apply_defaults(&mut self, ignored: &[&str]) -> Result<(), String> {
-        let variable = |name: &str| {
-            let value = std::env::var_os(name).filter(|_| !ignored.contains(&name));
-            value?.into_string().ok()
-        };
-        self.variables = defaults::apply(&mut self.parameters, variable)?;
-        Ok(())
-    }
-
-    /// Warns about `ssl=true`. To libpq it means `sslmode=require`, but other drivers verify.
-    pub(crate) fn ssl_warning(&self, setting: &str) -> Option<Warning> {
-        let is_unverified = self.text.split(['?', '&']).any(|pair| pair == "ssl=true")
-            && self.parameters.is("sslmode", "require")
-            && !self.parameters.is("sslrootcert", "system");
-        is_unverified.then(|| Warning {
-            about: vec![setting.to_owned()],
-            advice: UNVERIFIED_SSL,
-        })
-    }
-
-    pub(super) fn database(&self) -> Option<&str> {
-        self.parameters.get("dbname")
-    }
-
-    /// The connection string as written, with its password.
-    #[must_use]
-    pub fn expose(&self) -> &str {
-        &self.text
-    }
-
-    /// A URL with the password and the defaults from the environment. Pass it only to the ledger.
-    pub(crate) fn expose_with_defaults(&self) -> String {
-        self.parameters.to_url()
-    }
-
-    /// Whether the password is the `***` that `claimlock config` prints in place of one.
-    #[must_use]
-    pub fn is_redacted(&self) -> bool {
-        self.parameters.is("password", HIDDEN) && self.text.contains(HIDDEN)
-    }
-}
-
-impl fmt::Display for LedgerUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.parameters.redact(&self.text, HIDDEN))
-    }
-}
-
-impl fmt::Debug for LedgerUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "LedgerUrl({self})")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn url_hides_only_the_password() {
-        for (text, shown) in [
-            (
-                "postgres://claimlock@db/claimlock",
-                "postgres://claimlock@db/claimlock",
-            ),
-            (
-                "postgresql://u:secret@a,b:5433/d",
-                "postgresql://u:***@a,b:5433/d",
-            ),
-            (
-                "postgres://u@h/d?password=secret",
-                "postgres://u@h/d?password=***",
-            ),
-            ("postgres://u:se@cret@h/d", "postgres://u:***@h/d"),
-            ("postgres://u:se?c/ret@h/d", "postgres://u:***@h/d"),
-            ("postgres://h:1/d?user=a@b", "postgres://h:1/d?user=a@b"),
-            (
-                "postgres://h?pass%77ord=se'c@ret&port=1",
-                "postgres://h?pass%77ord=***&port=1",
-            ),
-            (
-                r"host=h password = 'se \' cret' port=1",
-                "host=h password = *** port=1",
-            ),
-            (
-                "password=se&cret\nsslpassword=secret",
-                "password=*** sslpassword=***",
-            ),
-        ] {
-            let url = LedgerUrl::parse(text).expect("it is one");
-            assert_eq!(url.expose(), text);
-            assert_eq!(
-                format!("{url} {url:?}"),
-                format!("{shown} LedgerUrl({shown})")
-            );
-            let printed = LedgerUrl::parse(shown).expect("what is printed is a URL");
-            assert_eq!(printed.is_redacted(), text != shown, "{text}");
-            assert!(!url.is_redacted());
-        }
     }
 }

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{Config, SettingsError, tls, values};
+use super::{Config, tls};
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{SettingsError, values};
 
 pub(super) const ADDRESSES: Topic = Topic {
     heading: "Addresses",

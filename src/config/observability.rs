@@ -1,8 +1,8 @@
 //! Settings of metrics and logs.
 
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{LogLevel, LogSettings, SettingsError, values};
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{LogLevel, LogSettings, SettingsError, values};
 
 pub(super) const METRICS: Topic = Topic {
     heading: "Metrics",

@@ -4,10 +4,11 @@ use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{Origin, RedisUrl, SettingsError};
-use crate::endpoint::redis::Discovery;
+use super::RedisUrl;
+use crate::redis_endpoint::Discovery;
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{Origin, SettingsError};
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Lock quorum",

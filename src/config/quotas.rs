@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::SettingsError;
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use crate::domain::quota::Quota;
+use claimlock_common::settings::SettingsError;
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_domain::quota::Quota;
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Quotas per tenant and instance",

@@ -1,7 +1,8 @@
 //! Renders `docs/configuration.md` from the setting definitions.
 
-use super::setting::{Setting, Topic};
 use super::{schema, tenants};
+use claimlock_common::settings::client;
+use claimlock_common::settings::setting::{Setting, Topic};
 
 const INTRODUCTION: &str = r#"# Configuration reference
 
@@ -21,8 +22,8 @@ Booleans are `true`, `yes`, `on` or `1` and their opposites, in any case. In a l
 `127.0.0.1`. Whitespace around a value is ignored, except in a password or an existing path.
 
 Files of settings, keys, certificates and secrets can be UTF-8, with or without a byte order mark, or UTF-16 with one.
-They can have CRLF line endings and trailing blank lines. If a Redis password has a byte order mark or extra line breaks,
-it is tried with them first, then without. Request and response bodies are never converted.
+They can have CRLF line endings and trailing blank lines. Any other encoding is an error, as is a byte order mark
+after the start of the file. Request and response bodies are never converted.
 "#;
 
 pub(crate) fn markdown() -> String {
@@ -32,7 +33,7 @@ pub(crate) fn markdown() -> String {
     page += &section(&tenants::TOPIC, "", tenant);
     let client = "For [commands](reference/cli.md) that call a server. In the file, use the `[client]` table.\n\n";
     page.extend(
-        schema::CLIENT
+        [client::TOPIC]
             .iter()
             .map(|topic| section(topic, "--", client)),
     );
@@ -41,9 +42,9 @@ pub(crate) fn markdown() -> String {
 
 /// Whether this page documents the flags under a help heading.
 pub(crate) fn covers(heading: &str) -> bool {
-    let topics = schema::SERVER.iter().chain(schema::CLIENT);
+    let topics = schema::SERVER.iter().chain([&client::TOPIC]);
     topics
-        .chain([&schema::FILE])
+        .chain([&claimlock_common::settings::file::FILE])
         .any(|topic| topic.heading == heading)
 }
 

@@ -2,14 +2,15 @@
 
 use std::collections::HashMap;
 
-use super::file::ConfigFile;
-use super::setting::variable;
-use super::sources::{RawValues, Sources};
 use super::{
-    Config, LoadedConfig, SettingsError, cgroup, encryption, environment, ledger, limits,
-    listeners, observability, quorum, quotas, schema, steps, store, strict, tenants, tls, values,
+    Config, LoadedConfig, cgroup, encryption, environment, ledger, limits, listeners,
+    observability, quorum, quotas, schema, store, strict, tenants, tls,
 };
-use crate::domain::quota::Quotas;
+use claimlock_common::settings::file::ConfigFile;
+use claimlock_common::settings::setting::variable;
+use claimlock_common::settings::sources::{RawValues, Sources};
+use claimlock_common::settings::{SettingsError, steps, values};
+use claimlock_domain::quota::Quotas;
 
 pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig, SettingsError> {
     let mut sources = Sources::new(flags, &file.server);
@@ -21,11 +22,12 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
         tenants::add(&mut sources, &mut settings, &file.path, name, values)?;
     }
     let known = |name: &str| {
-        let mut all = schema::settings(schema::SERVER).chain([&schema::CONFIG]);
+        let mut all = claimlock_common::settings::setting::settings(schema::SERVER)
+            .chain([&claimlock_common::settings::file::CONFIG]);
         all.any(|setting| variable(setting.name) == name)
     };
     let mut warnings = environment::unknown_variables(std::env::vars_os(), known);
-    let (traces, trace_warnings) = environment::traces();
+    let (traces, trace_warnings) = claimlock_common::telemetry::traces();
     warnings.extend(trace_warnings);
     warnings.extend(strict::warnings(flags, &sources, &settings));
     warnings.extend(encryption::warning(&sources));
@@ -33,10 +35,9 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
     let ledger_url = settings.ledger.url.as_ref();
     warnings.extend(ledger_url.and_then(|url| url.ssl_warning("ledger-url")));
     warnings.extend((settings.steps_databases.iter()).filter_map(|it| it.warning()));
-    warnings.extend(limits::deprecation_warning(&sources));
     Ok(LoadedConfig {
         settings,
-        in_force: sources.effective,
+        effective: sources.effective,
         is_for_client: false,
         traces,
         warnings,
@@ -64,10 +65,10 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
         redis_access: store::redis_access(sources)?,
         redis_connections: sources.count(&store::CONNECTIONS)?,
         redis_assume_noeviction: sources.switch(&store::ASSUME_NOEVICTION)?,
-        redis_calls_at_once: sources.count(&store::BATCH_SIZE)?,
+        redis_batch_size: sources.count(&store::BATCH_SIZE)?,
         store_timeout: sources.duration(&store::TIMEOUT)?,
         data_dir: store::data_dir(sources)?,
-        embedded_fsync: sources.get(&store::EMBEDDED_FSYNC, values::fsync)?,
+        embedded_fsync: sources.get(&store::EMBEDDED_FSYNC, store::fsync)?,
         embedded_max_memory: store::embedded_max_memory(sources)?,
         refuse_claims_after_data_loss: sources.switch(&store::REFUSE_AFTER_LOSS)?,
         record_data_loss: sources.optional(&store::RECORD_LOSS, |name| Ok(name.to_owned()))?,
@@ -75,14 +76,14 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
         ledger: ledger::read(sources)?,
         ledger_cache_ttl: listeners::optional_limit(sources, &ledger::CACHE_TTL)?,
         no_ledger_cache: sources.switch(&ledger::NO_CACHE)?,
-        ledger_standbys: sources.get(&ledger::STANDBYS, values::standbys)?,
+        ledger_standbys: sources.get(&ledger::STANDBYS, ledger::standbys)?,
         refuse_claims_after_possible_data_loss: sources.switch(&ledger::REFUSE_POSSIBLE_LOSS)?,
         steps_databases: steps::read(sources)?,
-        sealer: encryption::read(sources)?,
+        encryptor: encryption::read(sources)?,
         compress_responses: sources.switch(&limits::COMPRESS_RESPONSES)?,
         max_retention: sources.duration(&limits::MAX_RETENTION)?,
         tenants: HashMap::new(),
-        memory: limits::token_retention(sources)?,
+        memory: sources.duration(&limits::TOKEN_RETENTION)?,
         max_response_body: sources.size(&limits::MAX_RESPONSE_BODY)?,
         max_response_headers: sources.size(&limits::MAX_RESPONSE_HEADERS)?,
         drain_delay: sources.duration(&listeners::DRAIN_DELAY)?,

@@ -1,22 +1,11 @@
 //! Every setting, by topic, in the order of the help.
 
-use super::setting::{Setting, Topic};
 use super::{
-    client, encryption, ledger, limits, listeners, observability, quorum, quotas, steps, store, tls,
+    encryption, ledger, limits, listeners, observability, quorum, quotas, store, tenants, tls,
 };
-
-pub(super) const CONFIG: Setting = Setting::new(
-    "config",
-    "PATH",
-    "TOML configuration file. Keys are flag names without the leading dashes, and client settings \
-     go in the [client] table. Paths are relative to the working directory, or to the file if \
-     they start with `$CONFIG_DIR/`",
-);
-
-pub(super) const FILE: Topic = Topic {
-    heading: "File",
-    settings: &[CONFIG],
-};
+use claimlock_common::settings::file::ServerLayout;
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::steps;
 
 const SAFETY: Topic = Topic {
     heading: "Safety",
@@ -48,11 +37,8 @@ pub(super) const SERVER: &[Topic] = &[
     observability::LOGS,
 ];
 
-pub(super) const CLIENT: &[Topic] = &[client::TOPIC];
-
-/// The keys of the `[client]` table.
-pub(super) const CLIENT_TABLE: &[Topic] = &[client::TOPIC, steps::TOPIC];
-
-pub(super) fn settings(topics: &[Topic]) -> impl Iterator<Item = &'static Setting> {
-    topics.iter().flat_map(|topic| topic.settings)
-}
+/// The server's part of the configuration file.
+pub(super) const FILE_LAYOUT: ServerLayout = ServerLayout {
+    settings: SERVER,
+    tenant: tenants::TOPICS,
+};

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{Config, Origin, RedisUrl, SettingsError, values};
-use crate::endpoint::redis as parameter;
+use super::{Config, RedisUrl};
+use crate::redis_endpoint as parameter;
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{Origin, SettingsError, values};
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Store",
@@ -229,6 +230,33 @@ impl fmt::Debug for RedisAccess {
 }
 
 /// Reads the URL and adds the replication settings to it as query parameters.
+/// The fsync policy of the embedded store's append-only file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fsync {
+    /// Once a second: a crash of the machine loses up to a second of changes.
+    EverySecond,
+    /// Before every response: no acknowledged write is lost, and each waits for the disk.
+    Always,
+}
+
+impl Fsync {
+    /// The value of Redis's `appendfsync` setting.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::EverySecond => "everysec",
+            Self::Always => "always",
+        }
+    }
+}
+
+pub(super) fn fsync(text: &str) -> Result<Fsync, String> {
+    values::one_of(
+        text,
+        &[("everysec", Fsync::EverySecond), ("always", Fsync::Always)],
+    )
+}
+
 pub(super) fn redis_url(sources: &mut Sources) -> Result<Option<RedisUrl>, SettingsError> {
     const SENTINEL: &str = "requires a redis+sentinel:// redis-url";
     let mut url = sources.url(&URL, &URL_FILE, RedisUrl::parse)?;

@@ -1,9 +1,10 @@
 //! Finds configurations that start, but probably without a store or protection that was intended.
 //! They cause a warning, or an error with `--strict`.
 
-use super::setting::variable;
-use super::sources::{RawValues, Sources};
-use super::{Config, Fsync, LoadedConfig, Origin, SettingsError, Warning, environment, schema};
+use super::{Config, Fsync, LoadedConfig, environment, schema};
+use claimlock_common::settings::setting::variable;
+use claimlock_common::settings::sources::{RawValues, Sources};
+use claimlock_common::settings::{Origin, SettingsError, Warning};
 
 const EMPTY_REDIS_URL: &str = "is empty, so this instance uses its own embedded store, and \
     several instances would grant the same lock; set or remove the variable";
@@ -33,7 +34,7 @@ const UNSAFE: [&str; 9] = [
 
 pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) -> Vec<Warning> {
     let is_set = |name: &str| {
-        let mut all = schema::settings(schema::SERVER);
+        let mut all = claimlock_common::settings::setting::settings(schema::SERVER);
         flags.contains_key(name)
             || all.any(|setting| setting.name == name && sources.origin(setting) != Origin::Default)
     };
@@ -88,22 +89,20 @@ pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) 
     warnings
 }
 
-impl Warning {
-    /// Whether `--strict` makes it an error.
-    pub(crate) fn is_unsafe(&self) -> bool {
-        UNSAFE.contains(&self.advice)
-    }
+/// Whether `--strict` makes the warning an error.
+pub(crate) fn is_unsafe(warning: &Warning) -> bool {
+    UNSAFE.contains(&warning.advice)
+}
 
-    /// Whether it reports a client variable, which a command that is also a client does use.
-    pub(super) fn is_about_client_variable(&self) -> bool {
-        [NO_AUTHENTICATION, NO_TLS].contains(&self.advice)
-    }
+/// Whether the warning reports a client variable, which a command that is also a client does use.
+pub(super) fn is_about_client_variable(warning: &Warning) -> bool {
+    [NO_AUTHENTICATION, NO_TLS].contains(&warning.advice)
 }
 
 impl LoadedConfig {
     /// Fails if `--strict` is set and the configuration is unsafe.
     pub(crate) fn enforce_strict(&self) -> Result<(), SettingsError> {
-        let problems = self.warnings.iter().filter(|warning| warning.is_unsafe());
+        let problems = self.warnings.iter().filter(|warning| is_unsafe(warning));
         let problems: Vec<_> = problems.map(Warning::to_string).collect();
         if !self.settings.strict || problems.is_empty() {
             return Ok(());

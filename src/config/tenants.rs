@@ -1,12 +1,13 @@
 //! Per-tenant overrides: the `[tenants.NAME]` tables of the configuration file.
 
-use super::setting::{Setting, Topic};
-use super::sources::{RawValue, RawValues, Sources, invalid};
-use super::{Config, Origin, SettingsError, limits, quotas, values};
-use crate::domain::duration::{Millis, Retention};
-use crate::domain::limits::TenantRetention;
-use crate::domain::name::Tenant;
-use crate::domain::quota::Quota;
+use super::{Config, limits, quotas};
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::{RawValue, RawValues, Sources, invalid};
+use claimlock_common::settings::{Origin, SettingsError, values};
+use claimlock_domain::duration::{Millis, Retention};
+use claimlock_domain::limits::TenantRetention;
+use claimlock_domain::name::Tenant;
+use claimlock_domain::quota::Quota;
 
 pub(super) const TOPICS: &[Topic] = &[TOPIC, quotas::TOPIC];
 
@@ -62,7 +63,7 @@ pub(super) fn add(
         sources,
     };
     table.get(&REQUIRE_ENCRYPTION, |text| {
-        if values::boolean(text)? && !settings.sealer.is_on() {
+        if values::boolean(text)? && !settings.encryptor.is_on() {
             return Err("encryption at rest is off; set sealing-keys-file".to_owned());
         }
         Ok(())

@@ -1,9 +1,9 @@
 //! TLS settings of the gRPC port.
 
-use super::setting::{Setting, Topic};
-use super::sources::Sources;
-use super::{Origin, SettingsError, values};
-use crate::tls::{ClientCertificates, TlsFiles};
+use claimlock_common::settings::setting::{Setting, Topic};
+use claimlock_common::settings::sources::Sources;
+use claimlock_common::settings::{Origin, SettingsError, values};
+use claimlock_common::tls::{ClientCertificates, TlsFiles};
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "TLS",

@@ -4,25 +4,26 @@
 use super::Coordinator;
 use super::claim_store::ClaimStore;
 use super::cleanup::Cleanups;
-use crate::domain::audit;
-use crate::domain::claim::{ClaimInfo, ListClaims, ResolveClaim, Resolved};
-use crate::domain::failure::Failure;
-use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo, WaiterInfo};
-use crate::domain::name::{ClaimId, LockId};
-use crate::domain::page::Page;
-use crate::domain::uncertain::{Action, Change, Condition, Inspected};
 use crate::store::LockStore;
-use crate::trace::{self, TraceId};
+use claimlock_common::trace;
+use claimlock_common::trace::TraceId;
+use claimlock_domain::audit;
+use claimlock_domain::claim::{ClaimInfo, ListClaims, ResolveClaim, Resolved};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo, WaiterInfo};
+use claimlock_domain::name::{ClaimId, LockId};
+use claimlock_domain::page::Page;
+use claimlock_domain::uncertain::{Action, Change, Condition, Inspected};
 use std::collections::HashMap;
 use std::time::Instant;
 
 /// The operator's identity, as reported by the transport.
 #[derive(Clone, Debug)]
-pub struct Operator(pub String);
+pub(crate) struct Operator(pub String);
 
 impl Coordinator {
     /// Returns the claim, if it exists.
-    pub async fn get_claim(
+    pub(crate) async fn get_claim(
         &self,
         id: ClaimId,
         limit: Instant,
@@ -31,7 +32,7 @@ impl Coordinator {
     }
 
     /// Returns a page of claims.
-    pub async fn list_claims(
+    pub(crate) async fn list_claims(
         &self,
         list: ListClaims,
         limit: Instant,
@@ -84,7 +85,7 @@ impl Coordinator {
     }
 
     /// Applies an operator's resolution to a claim.
-    pub async fn resolve_claim(
+    pub(crate) async fn resolve_claim(
         &self,
         operator: Operator,
         request: ResolveClaim,
@@ -104,13 +105,8 @@ impl Coordinator {
         self.cleanups.run_to_completion(resolving).await
     }
 
-    /// Returns the lock, unless it is free.
-    pub async fn get_lock(&self, id: LockId, limit: Instant) -> Result<Option<LockInfo>, Failure> {
-        self.locks.get_lock(&id, limit).await
-    }
-
-    /// Like [`Self::get_lock`], with the holders' trace IDs by fencing token.
-    pub(crate) async fn get_traced_lock(
+    /// Returns the lock and its holders' trace IDs by fencing token, unless it is free.
+    pub(crate) async fn get_lock(
         &self,
         id: LockId,
         limit: Instant,
@@ -136,7 +132,7 @@ impl Coordinator {
     }
 
     /// Returns a page of taken locks.
-    pub async fn list_locks(
+    pub(crate) async fn list_locks(
         &self,
         list: ListLocks,
         limit: Instant,
@@ -145,7 +141,7 @@ impl Coordinator {
     }
 
     /// Force-releases a lock.
-    pub async fn force_release_lock(
+    pub(crate) async fn force_release_lock(
         &self,
         operator: Operator,
         request: ForceReleaseLock,

@@ -3,13 +3,13 @@
 //! Redis, it repeats its last result while that cannot have changed.
 
 use super::claim_store::ClaimStore;
-use crate::domain::audit;
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
-use crate::domain::uncertain::{Backlog, INDEX_PAGE_SIZE, IndexPosition, OnExpiry};
-use crate::log_queue;
 use crate::metrics::Metrics;
 use crate::store::{Activity, Store};
+use claimlock_common::log_queue;
+use claimlock_domain::audit;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::uncertain::{Backlog, INDEX_PAGE_SIZE, IndexPosition, OnExpiry};
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -18,8 +18,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 5;
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Heartbeats do not show what older servers do. Without activity, the known indexes are therefore
-/// read again after this time for each open claim, and new ones are sought at the interval below.
+/// Heartbeats do not show changes made directly in Redis. Without activity, the known indexes are
+/// therefore read again after this time per open claim, and new ones sought at the interval below.
 const IDLE_PAUSE_PER_CLAIM: Duration = Duration::from_secs(3);
 const IDLE_SEARCH_INTERVAL: Duration = Duration::from_secs(15 * 60);
 

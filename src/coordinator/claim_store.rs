@@ -5,19 +5,19 @@ mod refusal;
 mod uncertain;
 
 use super::tiers::Tiers;
-use crate::domain::claim::{
+use crate::store::{LeaseStatus, LockStore, Store, StreamRequest};
+use claimlock_domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, Complete, CompleteOutcome, ListClaims,
     RenewClaim, Resolved,
 };
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::Failure;
-use crate::domain::lease::{LeaseName, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::page::Page;
-use crate::domain::record::Record;
-use crate::domain::token::{ClaimToken, Nonce};
-use crate::domain::uncertain::{Change, IndexPage, IndexPosition, Inspected, OnExpiry};
-use crate::store::{LeaseStatus, LockStore, Store, StreamRequest};
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{LeaseName, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::page::Page;
+use claimlock_domain::record::Record;
+use claimlock_domain::token::{ClaimToken, Nonce};
+use claimlock_domain::uncertain::{Change, IndexPage, IndexPosition, Inspected, OnExpiry};
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 

@@ -5,12 +5,13 @@
 //! its result applies to them too, they are all woken.
 
 use super::claim_store::ClaimStore;
-use crate::domain::claim::ClaimOutcome;
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
-use crate::domain::token::ClaimToken;
 use crate::metrics::{GaugeGuard, Metrics};
-use crate::trace::{self, Call};
+use claimlock_common::trace;
+use claimlock_common::trace::Call;
+use claimlock_domain::claim::ClaimOutcome;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::token::ClaimToken;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

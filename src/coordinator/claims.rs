@@ -5,15 +5,16 @@ use super::claim_waits::ClaimWaits;
 use super::cleanup::{Grant, Undo, UndoTarget};
 use super::report::{Report, Subject};
 use super::{CallTime, Coordinator, GrantName, LedgerHolder};
-use crate::domain::claim::{
+use claimlock_common::trace;
+use claimlock_common::trace::Holder;
+use claimlock_domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome, LeaseOverPolicy,
     RenewClaim,
 };
-use crate::domain::failure::{Cause, Failure, Tier};
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::token::{ClaimToken, Nonce};
-use crate::trace::{self, Holder};
+use claimlock_domain::failure::{Cause, Failure, Tier};
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::token::{ClaimToken, Nonce};
 use futures_util::future::BoxFuture;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const OUTAGE_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Backpressure from a client that multiplexes requests and may read responses slowly.
-pub trait ResponseCapacity: Debug + Send + Sync {
+pub(crate) trait ResponseCapacity: Debug + Send + Sync {
     /// Reserves capacity for a response of any size while the store is queried; `None` if there is
     /// no capacity now.
     fn room(&self) -> Option<SemaphorePermit<'_>>;
@@ -40,17 +41,7 @@ impl Coordinator {
     /// Claims a key, optionally waiting for an in-flight claim to end. A new grant comes with a
     /// [`Grant`] guard, which must be kept until the response is delivered. A waiting request
     /// reserves `capacity`, if given, before it queries the store.
-    pub async fn claim(
-        &self,
-        claim: Claim,
-        time: CallTime,
-        capacity: Option<Arc<dyn ResponseCapacity>>,
-    ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
-        self.claim_shared(Arc::new(claim), time, capacity).await
-    }
-
-    /// Like [`Self::claim`], for a caller that needs the request afterwards.
-    pub(crate) async fn claim_shared(
+    pub(crate) async fn claim(
         &self,
         claim: Arc<Claim>,
         time: CallTime,
@@ -105,7 +96,7 @@ impl Coordinator {
     }
 
     /// Extends the lease on a claim.
-    pub async fn renew_claim(
+    pub(crate) async fn renew_claim(
         &self,
         renewal: RenewClaim,
         limit: Instant,
@@ -128,7 +119,7 @@ impl Coordinator {
     }
 
     /// Stores the result of the work.
-    pub async fn complete(
+    pub(crate) async fn complete(
         &self,
         completion: Complete,
         limit: Instant,
@@ -191,7 +182,7 @@ impl Coordinator {
     }
 
     /// Abandons a claim.
-    pub async fn abandon(
+    pub(crate) async fn abandon(
         &self,
         abandonment: Abandon,
         limit: Instant,

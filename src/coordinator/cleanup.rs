@@ -3,15 +3,15 @@
 
 use super::claim_store::ClaimStore;
 use super::queue::HeartbeatLock;
-use crate::domain::claim::Claim;
-use crate::domain::failure::{Cause, Failure};
-use crate::domain::lease::LeaseName;
-use crate::domain::lock::AcquireLock;
-use crate::domain::name::ClaimId;
-use crate::domain::record::Record;
-use crate::domain::token::Nonce;
 use crate::store::LockStore;
-use crate::trace;
+use claimlock_common::trace;
+use claimlock_domain::claim::Claim;
+use claimlock_domain::failure::{Cause, Failure};
+use claimlock_domain::lease::LeaseName;
+use claimlock_domain::lock::AcquireLock;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::record::Record;
+use claimlock_domain::token::Nonce;
 use futures_util::{FutureExt as _, StreamExt as _};
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,7 +36,7 @@ const END_LEASE_CONCURRENCY: usize = 256;
 /// delivered.
 #[derive(Debug)]
 #[must_use = "dropping an undelivered grant rolls it back"]
-pub struct Grant {
+pub(crate) struct Grant {
     undo: Option<Undo>,
     cleanups: Cleanups,
     /// Delays shutdown until the grant is delivered or its rollback task is spawned.
@@ -45,7 +45,7 @@ pub struct Grant {
 
 impl Grant {
     /// Keeps the grant: the response is being sent, or the client knows that it must retry.
-    pub fn mark_delivered(mut self) {
+    pub(crate) fn mark_delivered(mut self) {
         self.undo = None;
     }
 }

@@ -4,12 +4,12 @@
 use super::claim_store::ClaimStore;
 use super::loss_records::sync_data_losses;
 use super::{Coordinator, Operator};
-use crate::domain::audit;
-use crate::domain::data_loss::DataLoss;
-use crate::domain::failure::Failure;
-use crate::domain::name::OperatorReason;
 use crate::metrics::Metrics;
-use crate::trace;
+use claimlock_common::trace;
+use claimlock_domain::audit;
+use claimlock_domain::data_loss::DataLoss;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::OperatorReason;
 use std::time::{Duration, Instant};
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);

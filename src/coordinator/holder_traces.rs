@@ -1,9 +1,10 @@
 //! Finds the holders that block sampled lock waiters. A waiter makes no attempt between joining the
 //! queue and its turn, so it would miss those who are granted the lock in the meantime.
 
-use crate::domain::name::LockId;
 use crate::store::LockStore;
-use crate::trace::{self, Call};
+use claimlock_common::trace;
+use claimlock_common::trace::Call;
+use claimlock_domain::name::LockId;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;

@@ -14,11 +14,11 @@ use super::claim_store::ClaimStore;
 use super::cleanup::Cleanups;
 use super::quotas::{self, Quotas};
 use super::report::{Report, Subject, trace_loss};
-use crate::domain::failure::Failure;
-use crate::domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome, Renewal};
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::store::{LockStore, StreamRequest};
-use crate::trace::Call;
+use claimlock_common::trace::Call;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome, Renewal};
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -294,7 +294,7 @@ impl Stream {
 
 impl Coordinator {
     /// Opens a keep-alive stream.
-    pub fn open_stream(&self) -> LeaseStream {
+    pub(crate) fn open_stream(&self) -> LeaseStream {
         LeaseStream {
             stream: self.streams.open(
                 self.claims.clone(),
@@ -311,7 +311,7 @@ impl Coordinator {
 
 /// A keep-alive stream. Dropping it does not end its leases.
 #[derive(Debug)]
-pub struct LeaseStream {
+pub(crate) struct LeaseStream {
     stream: Arc<Stream>,
     streams: Streams,
     cleanups: Cleanups,
@@ -321,7 +321,7 @@ pub struct LeaseStream {
 
 impl LeaseStream {
     /// Waits, at most until `limit`, for an estimate of the store's clock, which orders requests.
-    pub async fn ready(&self, limit: Instant) {
+    pub(crate) async fn ready(&self, limit: Instant) {
         self.stream.claims.wait_for_clock(limit).await;
     }
 
@@ -330,7 +330,7 @@ impl LeaseStream {
     ///
     /// The returned future must complete before the stream ends, even if the client has
     /// disconnected.
-    pub fn take(
+    pub(crate) fn take(
         &self,
         message: KeepAlive,
         received: Instant,
@@ -369,7 +369,7 @@ impl LeaseStream {
     }
 
     /// Waits for the next lease loss to report to the client.
-    pub async fn lost(&self) -> (LeaseName, LossReason) {
+    pub(crate) async fn lost(&self) -> (LeaseName, LossReason) {
         loop {
             let notified = self.stream.notify.notified();
             let next = self.stream.table().pending_losses.pop_front();
@@ -394,7 +394,7 @@ impl LeaseStream {
 
     /// Closes the stream and ends its `end_on_close` leases. Not for streams closed by a server or
     /// connection drain.
-    pub fn end(self) {
+    pub(crate) fn end(self) {
         let at_least = Instant::now() + MIN_END_RETRY_WINDOW;
         let leases = std::mem::take(&mut self.stream.table().leases);
         let ending = leases.into_iter().filter_map(|(name, entry)| {
@@ -420,14 +420,14 @@ const CALL: &str = "keep_alive";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::claim::RenewClaim;
-    use crate::domain::duration::{Millis, Retention};
-    use crate::domain::encryption::Encryptor;
-    use crate::domain::failure::{Cause, Tier};
-    use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
-    use crate::domain::token::ClaimToken;
     use crate::metrics::TenantLimit;
     use crate::store::{Store, StoreSettings};
+    use claimlock_domain::claim::RenewClaim;
+    use claimlock_domain::duration::{Millis, Retention};
+    use claimlock_domain::encryption::Encryptor;
+    use claimlock_domain::failure::{Cause, Tier};
+    use claimlock_domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
+    use claimlock_domain::token::ClaimToken;
 
     pub(super) const LEASE: Duration = Duration::from_secs(30);
 
@@ -440,7 +440,7 @@ mod tests {
         let metrics = Metrics::new("1.2.3", TenantLimit::none());
         let settings = StoreSettings {
             connections: 1,
-            calls_at_once: 1,
+            batch_size: 1,
             timeout: Duration::from_secs(1),
             memory: Millis::new(600_000),
             max_retention: Retention::largest(Millis::new(600_000)).into(),

@@ -5,13 +5,13 @@ use super::holder_traces::poll_holders;
 use super::queue::{WaitHandle, WakeReason};
 use super::report::{Report, Subject};
 use super::{CallTime, Coordinator, GrantName};
-use crate::domain::failure::Failure;
-use crate::domain::lease::RenewOutcome;
-use crate::domain::lock::{AcquireLock, AcquireOutcome, ReleaseLock, ReleaseOutcome, RenewLock};
-use crate::domain::name::LockId;
-use crate::domain::token::{LockToken, Nonce};
 use crate::store::{Attempt, LockStore, QueuePolicy, QueuePosition};
-use crate::trace;
+use claimlock_common::trace;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::RenewOutcome;
+use claimlock_domain::lock::{AcquireLock, AcquireOutcome, ReleaseLock, ReleaseOutcome, RenewLock};
+use claimlock_domain::name::LockId;
+use claimlock_domain::token::{LockToken, Nonce};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ impl Coordinator {
     /// Acquires a lock, optionally waiting in its FIFO queue. A new grant comes with a [`Grant`]
     /// guard, which must be kept until the response is delivered. Dropping the future removes the
     /// request from the queue.
-    pub async fn acquire_lock(
+    pub(crate) async fn acquire_lock(
         &self,
         request: AcquireLock,
         time: CallTime,
@@ -87,7 +87,7 @@ impl Coordinator {
     }
 
     /// Extends the lease on a lock.
-    pub async fn renew_lock(
+    pub(crate) async fn renew_lock(
         &self,
         renewal: RenewLock,
         limit: Instant,
@@ -104,7 +104,7 @@ impl Coordinator {
     }
 
     /// Releases a lock.
-    pub async fn release_lock(
+    pub(crate) async fn release_lock(
         &self,
         release: ReleaseLock,
         limit: Instant,

@@ -1,9 +1,9 @@
 //! Merges this instance's records of data loss with those in the stores.
 
-use crate::domain::data_loss::{BOTH, DataLoss, FAILOVER, LEDGER};
-use crate::domain::failure::Failure;
 use crate::ledger::Ledger;
 use crate::store::Store;
+use claimlock_domain::data_loss::{BOTH, DataLoss, FAILOVER, LEDGER};
+use claimlock_domain::failure::Failure;
 use std::time::Instant;
 
 /// Exchanges the records with the stores, and returns the unacknowledged ones, oldest first.

@@ -2,12 +2,12 @@
 //! waiters and sends the heartbeats that keep them queued.
 
 use super::holder_traces::trace_holders;
-use crate::domain::lock::{AcquireLock, LockMode};
-use crate::domain::name::LockId;
-use crate::domain::token::{LockToken, Nonce};
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::store::{LockStore, QueueUpdate, Waiter};
-use crate::trace::Call;
+use claimlock_common::trace::Call;
+use claimlock_domain::lock::{AcquireLock, LockMode};
+use claimlock_domain::name::LockId;
+use claimlock_domain::token::{LockToken, Nonce};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};

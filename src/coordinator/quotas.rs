@@ -6,15 +6,17 @@
 
 mod rate_limit;
 
-use crate::domain::failure::Failure;
-use crate::domain::name::Tenant;
-use crate::domain::quota::{Quota, QuotaKind, Quotas as Limits};
-use crate::log_throttle::LogThrottle;
 use crate::metrics::Metrics;
-use crate::trace::{self, REFUSALS};
+use claimlock_common::log_throttle::LogThrottle;
+use claimlock_common::trace;
+use claimlock_common::trace::REFUSALS;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::Tenant;
+use claimlock_domain::quota::{Quota, QuotaKind, Quotas as Limits};
 use rate_limit::{RateLimiter, nanos};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -28,7 +30,7 @@ const SWEEP_THRESHOLD: usize = 1024;
 
 /// Determines which quotas apply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
+pub(crate) enum RequestKind {
     /// A claim or lock acquisition.
     Work {
         /// Whether the request may wait.
@@ -40,7 +42,7 @@ pub enum RequestKind {
 
 /// Tracks and limits each tenant's usage. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Quotas(Arc<Inner>);
+pub(crate) struct Quotas(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -103,7 +105,11 @@ impl Quotas {
     /// # Errors
     ///
     /// If the tenant is over a quota. The request has had no effect.
-    pub fn enter(&self, tenant: &str, request: RequestKind) -> Result<Option<QuotaGuard>, Failure> {
+    pub(crate) fn enter(
+        &self,
+        tenant: &str,
+        request: RequestKind,
+    ) -> Result<Option<QuotaGuard>, Failure> {
         let waits = request == RequestKind::Work { waits: true };
         if !(self.0.enabled.calls || waits && self.0.enabled.waiters) {
             return Ok(None);
@@ -121,7 +127,10 @@ impl Quotas {
     /// # Errors
     ///
     /// If the credential is over a quota.
-    pub fn enter_cross_tenant_read(&self, credential: &str) -> Result<Option<QuotaGuard>, Failure> {
+    pub(crate) fn enter_cross_tenant_read(
+        &self,
+        credential: &str,
+    ) -> Result<Option<QuotaGuard>, Failure> {
         if !self.0.enabled.calls {
             return Ok(None);
         }
@@ -196,7 +205,7 @@ impl Quotas {
     /// # Errors
     ///
     /// If the connection has reached its stream limit.
-    pub fn open_stream(
+    pub(crate) fn open_stream(
         &self,
         tenant: Option<&Tenant>,
         on_connection: &QuotaCounter,
@@ -299,11 +308,11 @@ fn is_idle(account: &Arc<Account>, now: u64) -> bool {
 
 /// A shared usage counter. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct QuotaCounter(Arc<AtomicU32>);
+pub(crate) struct QuotaCounter(Arc<AtomicU32>);
 
 /// Holds one unit of a [`QuotaCounter`] until dropped.
 #[derive(Debug)]
-pub struct QuotaGuard(Arc<AtomicU32>);
+pub(crate) struct QuotaGuard(Arc<AtomicU32>);
 
 /// The counter is at its limit.
 struct Full;

@@ -1,13 +1,14 @@
 //! Records request outcomes in metrics, traces and the refusal log.
 
-use crate::domain::claim::{AbandonOutcome, ClaimOutcome, CompleteOutcome};
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::Failure;
-use crate::domain::lease::{LeaseName, LossReason, RenewOutcome};
-use crate::domain::lock::{AcquireOutcome, ReleaseOutcome};
-use crate::domain::name::{ClaimId, LockId, Tenant};
 use crate::metrics::Metrics;
-use crate::trace::{self, Identifiers, Loss, REFUSALS};
+use claimlock_common::trace;
+use claimlock_common::trace::{Identifiers, Loss, REFUSALS};
+use claimlock_domain::claim::{AbandonOutcome, ClaimOutcome, CompleteOutcome};
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{LeaseName, LossReason, RenewOutcome};
+use claimlock_domain::lock::{AcquireOutcome, ReleaseOutcome};
+use claimlock_domain::name::{ClaimId, LockId, Tenant};
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 use tracing::Level;
@@ -250,7 +251,7 @@ impl<'a> Report<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::name::{IdempotencyKey, Resource, Scope};
+    use claimlock_domain::name::{IdempotencyKey, Resource, Scope};
 
     /// printf '%s\0%s\0%s' default payments order-1001 | sha256sum | cut -c 1-16
     #[test]

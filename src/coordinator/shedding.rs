@@ -7,7 +7,7 @@
 use super::Coordinator;
 use super::holders::GrantName;
 use crate::admission::Requester;
-use crate::trace::REFUSALS;
+use claimlock_common::trace::REFUSALS;
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};

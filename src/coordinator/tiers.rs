@@ -14,24 +14,24 @@ mod leases;
 mod recovery;
 
 use crate::admission::Admission;
-use crate::domain::claim::{
-    Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
-    ListClaims, RenewClaim, Resolution, Resolved,
-};
-use crate::domain::failure::{Failure, Tier};
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::page::Page;
-use crate::domain::record::{Record, RecordState};
-use crate::domain::token::{ClaimToken, Nonce};
-use crate::domain::uncertain::{Action, Change, IndexPage, IndexPosition, Inspected, OnExpiry};
 use crate::faults;
 use crate::ledger::{self, Ledger};
-use crate::log_throttle::LogThrottle;
 use crate::store::{
     CacheLookup, CacheSubscribers, ExpiredHolder, Store, StreamRequest, trace_ended,
 };
-use crate::trace::Holder;
+use claimlock_common::log_throttle::LogThrottle;
+use claimlock_common::trace::Holder;
+use claimlock_domain::claim::{
+    Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
+    ListClaims, RenewClaim, Resolution, Resolved,
+};
+use claimlock_domain::failure::{Failure, Tier};
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::page::Page;
+use claimlock_domain::record::{Record, RecordState};
+use claimlock_domain::token::{ClaimToken, Nonce};
+use claimlock_domain::uncertain::{Action, Change, IndexPage, IndexPosition, Inspected, OnExpiry};
 use recovery::{Commit, LastTimeline, Outages, Recovery};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -173,7 +173,7 @@ impl Tiers {
         let epoch = ledger_id.map_or(MAX_EPOCH, |_| self.ledger.epoch());
         let peek = |limit| {
             self.store
-                .peek_claim_of(ledger_id, claim, subscribe, epoch, expired, limit)
+                .peek_claim(ledger_id, claim, subscribe, epoch, expired, limit)
         };
         let peeked = if self.is_imported() {
             Some(peek(self.redis_deadline(limit)).await)
@@ -428,7 +428,7 @@ impl Tiers {
         let ledger_id = self.ledger.id();
         let was_foreign = self
             .store
-            .mirror_claim_of(ledger_id, id, record, subscribers, limit)
+            .mirror_claim(ledger_id, id, record, subscribers, limit)
             .await?;
         // A restored ledger has a new ID, and its import replaces the entries with the old one.
         if was_foreign && self.is_imported() && self.foreign_entry_log.admit().is_some() {

@@ -1,12 +1,12 @@
 //! WatchLock. All watchers of a resource share one poller, so they cost the store no more than one.
 //!
-//! Notifications would miss expired leases and the grants of older servers.
+//! Notifications would miss expired leases.
 
 use super::{CallTime, Coordinator};
-use crate::domain::failure::{Cause, Failure};
-use crate::domain::lock::{HolderInfo, WatchLock};
-use crate::domain::name::{LockId, Tenant};
 use crate::store::LockStore;
+use claimlock_domain::failure::{Cause, Failure};
+use claimlock_domain::lock::{HolderInfo, WatchLock};
+use claimlock_domain::name::{LockId, Tenant};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -6,16 +6,14 @@ use super::error::into_failure;
 use super::replication::select;
 use super::row::{Reply, ResponseColumns, finite, internal_error, left, state_name, to_text};
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::claim::{
-    ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, ResolveClaim, Resolved,
-};
-use crate::domain::encryption;
-use crate::domain::failure::{Failure, InvalidValue};
-use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
-use crate::domain::page::{Page, Position};
-use crate::domain::record::{Record, RecordState};
-use crate::domain::uncertain::{Change, Condition};
-use crate::trace::Origin;
+use claimlock_common::trace::Origin;
+use claimlock_domain::claim::{ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolved};
+use claimlock_domain::encryption;
+use claimlock_domain::failure::{Failure, InvalidValue};
+use claimlock_domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
+use claimlock_domain::page::{Page, Position};
+use claimlock_domain::record::{Record, RecordState};
+use claimlock_domain::uncertain::{Change, Condition};
 use std::borrow::Cow;
 use std::time::Instant;
 use tokio_postgres::types::Type;
@@ -63,7 +61,7 @@ const LIST: Statement = Statement {
 
 impl Ledger {
     /// Returns a claim's details, or `None` if the key is unknown.
-    pub async fn get_claim(
+    pub(crate) async fn get_claim(
         &self,
         id: &ClaimId,
         deadline: Instant,
@@ -73,7 +71,7 @@ impl Ledger {
     }
 
     /// A page of claims ordered by ID. The search is bounded, so a page may be short.
-    pub async fn list_claims(
+    pub(crate) async fn list_claims(
         &self,
         list: &ListClaims,
         deadline: Instant,
@@ -133,14 +131,6 @@ impl Ledger {
     }
 
     /// Applies an operator's resolution to a claim.
-    pub async fn resolve_claim(
-        &self,
-        request: &ResolveClaim,
-        deadline: Instant,
-    ) -> Result<(Resolved, Record), Failure> {
-        self.change_claim(&request.clone().into(), deadline).await
-    }
-
     pub(crate) async fn change_claim(
         &self,
         request: &Change,
@@ -202,7 +192,7 @@ impl Ledger {
 
     /// Imports a Redis record that the ledger never had or has lost, unless the ledger has a newer
     /// one. Returns the ledger's current record.
-    pub async fn adopt(
+    pub(crate) async fn adopt(
         &self,
         id: &ClaimId,
         record: &Record,

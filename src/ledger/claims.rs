@@ -5,20 +5,20 @@ use super::error::{QueryError, into_failure};
 use super::replication::select;
 use super::row::{Reply, ResponseColumns, internal_error, left, to_text, wait};
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::claim::{
+use claimlock_common::trace;
+use claimlock_domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimOutcome, Claimed, Complete,
     CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Uncertain,
 };
-use crate::domain::duration::{Millis, Retention, Timestamp};
-use crate::domain::encryption::Part;
-use crate::domain::failure::Failure;
-use crate::domain::fingerprint::mark_origin;
-use crate::domain::lease::{KeepAliveOwner, LossReason, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::receipt::Receipt;
-use crate::domain::record::{Record, RecordState};
-use crate::domain::token::{ClaimToken, Nonce};
-use crate::trace;
+use claimlock_domain::duration::{Millis, Retention, Timestamp};
+use claimlock_domain::encryption::Part;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::fingerprint::mark_origin;
+use claimlock_domain::lease::{KeepAliveOwner, LossReason, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::receipt::Receipt;
+use claimlock_domain::record::{Record, RecordState};
+use claimlock_domain::token::{ClaimToken, Nonce};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::{ToSql, Type};
 
@@ -236,7 +236,7 @@ impl Ledger {
 
     /// Renews a claim's lease and saves the checkpoint, if any. `keeper` is set for renewals from a
     /// keep-alive stream.
-    pub async fn renew_claim(
+    pub(crate) async fn renew_claim(
         &self,
         renewal: &RenewClaim,
         keeper: Option<&KeepAliveOwner>,
@@ -261,7 +261,7 @@ impl Ledger {
 
     /// Detaches a lease from the stream without ending it and returns the remaining time. This
     /// proves that the grant was delivered, so it can no longer be rolled back.
-    pub async fn detach(
+    pub(crate) async fn detach(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
@@ -309,7 +309,7 @@ impl Ledger {
     }
 
     /// Completes a claim and stores its response.
-    pub async fn complete(
+    pub(crate) async fn complete(
         &self,
         completion: &Complete,
         deadline: Instant,
@@ -394,7 +394,7 @@ impl Ledger {
     }
 
     /// Abandons a claim.
-    pub async fn abandon(
+    pub(crate) async fn abandon(
         &self,
         abandonment: &Abandon,
         deadline: Instant,
@@ -422,7 +422,7 @@ impl Ledger {
     }
 
     /// Rolls back the grant created by the request `nonce`, unless a client has received it.
-    pub async fn undo_claim(
+    pub(crate) async fn undo_claim(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
@@ -443,7 +443,7 @@ impl Ledger {
     }
 
     /// Ends a claim's lease if it is still attached to `stream`.
-    pub async fn end_lease(
+    pub(crate) async fn end_lease(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
@@ -465,7 +465,7 @@ impl Ledger {
     }
 
     /// Returns the token's remaining lease time, or why it does not hold the claim.
-    pub async fn lease_status(
+    pub(crate) async fn lease_status(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
@@ -482,7 +482,7 @@ impl Ledger {
     }
 
     /// Whether the claim's lease is attached to `stream`.
-    pub async fn is_kept_by(
+    pub(crate) async fn is_kept_by(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
@@ -502,7 +502,7 @@ impl Ledger {
     }
 
     /// Returns a claim's record, or `None` if there is none.
-    pub async fn get_record(
+    pub(crate) async fn get_record(
         &self,
         id: &ClaimId,
         deadline: Instant,

@@ -6,14 +6,15 @@ use super::key_mutex::{KeyGuard, WaitOutcome};
 use super::row::{Reply, internal_error, wait};
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, unavailable};
-use crate::domain::claim::{Claim, ClaimOutcome, InFlight, LeaseOverPolicy};
-use crate::domain::duration::Timestamp;
-use crate::domain::failure::Failure;
-use crate::domain::lease::LossReason;
-use crate::domain::name::ClaimId;
-use crate::domain::record::{Record, RecordState};
-use crate::domain::token::Nonce;
-use crate::trace::{self, Holder};
+use claimlock_common::trace;
+use claimlock_common::trace::Holder;
+use claimlock_domain::claim::{Claim, ClaimOutcome, InFlight, LeaseOverPolicy};
+use claimlock_domain::duration::Timestamp;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::record::{Record, RecordState};
+use claimlock_domain::token::Nonce;
 use std::time::{Duration, Instant};
 
 /// How long a claim first waits for the per-key mutex before reading the committed state. Longer
@@ -28,7 +29,7 @@ impl Ledger {
     /// Never waits for an application's transaction. Any other row lock belongs to a claim about to
     /// be granted, so this waits up to half the remaining time in order to report the new holder
     /// and not the previous one.
-    pub async fn claim(
+    pub(crate) async fn claim(
         &self,
         claim: &Claim,
         nonce: &Nonce,

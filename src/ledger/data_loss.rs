@@ -5,8 +5,8 @@ use super::claims::millis;
 use super::error::into_failure;
 use super::query::read;
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::data_loss::DataLoss;
-use crate::domain::failure::Failure;
+use claimlock_domain::data_loss::DataLoss;
+use claimlock_domain::failure::Failure;
 use std::time::Instant;
 use tokio_postgres::types::{Json, Type};
 
@@ -22,7 +22,7 @@ const CAN_MERGE: Statement = Statement {
 };
 
 impl Ledger {
-    /// Stores `losses`, and returns all unexpired records; `None` without migration V13.
+    /// Stores `losses`, and returns all unexpired records; `None` if the user lacks the grant.
     pub(crate) async fn merge_data_losses(
         &self,
         losses: &[DataLoss],

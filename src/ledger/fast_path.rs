@@ -1,5 +1,5 @@
-//! Runs a batch of claims and completions as one statement. The functions are optional; see
-//! `migrations/V10__fast_paths.sql`.
+//! Runs a batch of claims and completions as one statement. The functions are in
+//! `migrations/V10__fast_paths.sql`. A user who may not execute them takes the general path.
 
 use super::encoded::{Encoded, Raw};
 use super::pool::Checkout;

@@ -5,7 +5,7 @@ use super::error::into_failure;
 use super::query::read;
 use super::statement::{Statement, StatementKind};
 use super::{Ledger, RETRY_AFTER, unavailable};
-use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
+use claimlock_domain::failure::{Cause, CauseKind, Failure, Tier};
 use std::time::Instant;
 use tokio::sync::watch;
 

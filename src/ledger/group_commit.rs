@@ -6,10 +6,11 @@
 //! lock on the general path. Only idempotent statements may therefore be batched.
 
 use super::encoded::{Encoded, as_parameters};
-use super::error::{describe, is_lock_timeout};
+use super::error::is_lock_timeout;
 use super::pool::Checkout;
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, fast_path};
+use claimlock_common::postgres::describe;
 use futures_util::future::{join_all, join3};
 use std::collections::VecDeque;
 use std::error::Error;
@@ -90,8 +91,8 @@ impl Queue {
         match self.lacks_fast_paths.swap(!usable, Ordering::Relaxed) {
             true if usable => tracing::info!("ledger fast paths are enabled"),
             false if !usable => tracing::warn!(
-                "ledger fast paths are disabled, which lowers throughput; run `claimlock migrate` \
-                 and GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA claimlock to the server's user"
+                "ledger fast paths are disabled, which lowers throughput; GRANT EXECUTE \
+                 ON ALL FUNCTIONS IN SCHEMA claimlock to the server's user"
             ),
             _ => {}
         }

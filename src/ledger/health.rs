@@ -1,13 +1,13 @@
 //! Periodic PostgreSQL health check. Also refreshes the clock estimate, the epoch and the identity.
 
 use super::error::QueryError;
-use super::identity::select_identity;
+use super::identity::{INCOMPLETE, select_identity};
 use super::query::read;
 use super::replication::is_synchronous;
 use super::statement::{Statement, StatementKind};
 use super::{Gate, Ledger, unavailable};
-use crate::domain::failure::Failure;
-use crate::log_throttle::health::HealthLog;
+use claimlock_common::log_throttle::health::HealthLog;
+use claimlock_domain::failure::Failure;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -45,7 +45,7 @@ const HEALTH_CHECK: Statement = Statement {
 
 impl Ledger {
     /// Runs health checks until all receivers are dropped. The value is `false` until one succeeds.
-    pub fn watch(&self) -> watch::Receiver<bool> {
+    pub(crate) fn watch(&self) -> watch::Receiver<bool> {
         let (up, receiver) = watch::channel(false);
         let ledger = self.clone();
         ledger.0.metrics.ledger_is_up(false);
@@ -82,9 +82,7 @@ impl Ledger {
             .query_background_keeping_connection(HEALTH_CHECK, &[], sent + self.timeout())
             .await?;
         let received = Instant::now();
-        let row = rows
-            .first()
-            .ok_or_else(|| unavailable("the schema is incomplete"))?;
+        let row = rows.first().ok_or_else(|| unavailable(INCOMPLETE))?;
         self.0.clock.observe(sent, received, read(row, "now_us")?);
         self.observe_identity(row)?;
         self.0.queue.set_fast_paths(read(row, "has_fast_paths")?);

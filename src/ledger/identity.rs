@@ -5,7 +5,7 @@ use super::incarnation::Pin;
 use super::query::read;
 use super::statement::{Statement, StatementKind};
 use super::{Ledger, unavailable};
-use crate::domain::failure::Failure;
+use claimlock_domain::failure::Failure;
 use std::time::Instant;
 use tokio::sync::watch;
 use tokio_postgres::Row;
@@ -14,6 +14,9 @@ use tokio_postgres::Row;
 ///
 /// The ID hashes the schema's creation time, the database and the last restore, so it survives a
 /// failover but differs for a copy. It is nonzero and fits a Lua number.
+///
+/// A ledger without the last migration has no row, so no request uses it. The check at startup
+/// cannot ensure that: PostgreSQL may become available later, or be restored from an older backup.
 macro_rules! select_identity {
     () => {
         concat!(
@@ -23,12 +26,16 @@ macro_rules! select_identity {
             $crate::ledger::incarnation::current!(),
             " AS incarnation \
              FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
-             WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database()"
+             WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database() \
+               AND to_regproc('claimlock.check_timeline') IS NOT NULL"
         )
     };
 }
 
 pub(super) use select_identity;
+
+/// Why that query returns no row.
+pub(super) const INCOMPLETE: &str = "the schema is incomplete; run claimlock migrate";
 
 const IDENTIFY: Statement = Statement {
     kind: StatementKind::Service,
@@ -72,7 +79,7 @@ impl Ledger {
         let checkout = pool.get(deadline).await.map_err(unavailable)?;
         let query = self.query_with_retry(checkout, pool, IDENTIFY, &[], deadline);
         let (rows, checkout) = query.await.map_err(into_failure)?;
-        let row = (rows.first()).ok_or_else(|| unavailable("the schema is incomplete"))?;
+        let row = (rows.first()).ok_or_else(|| unavailable(INCOMPLETE))?;
         // A new connection may reach the primary.
         if read(row, "is_standby")? {
             checkout.discard();

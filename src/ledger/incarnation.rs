@@ -4,7 +4,7 @@
 //! server without closing a connection.
 
 use super::RETRY_AFTER;
-use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
+use claimlock_domain::failure::{Cause, CauseKind, Failure, Tier};
 
 /// SQL for the current incarnation. Timelines and WAL positions are not used, because not every
 /// managed service has them. Restoring a dump creates the tables again, with new OIDs.

@@ -1,7 +1,7 @@
 //! Serializes this instance's requests per key. Waiting for a row lock occupies a connection, so
 //! one open application transaction could otherwise tie up a connection for every caller.
 
-use crate::domain::name::ClaimId;
+use claimlock_domain::name::ClaimId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard};
 use std::time::Instant;
@@ -110,7 +110,7 @@ impl Drop for KeyGuard<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::name::{IdempotencyKey, Scope, Tenant};
+    use claimlock_domain::name::{IdempotencyKey, Scope, Tenant};
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 

@@ -5,8 +5,8 @@ use super::claims::millis;
 use super::error::into_failure;
 use super::row::internal_error;
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::failure::Failure;
-use crate::domain::limits::Limits;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::limits::Limits;
 use serde_json::{Value, json};
 use std::time::Instant;
 use tokio_postgres::types::Type;
@@ -23,12 +23,6 @@ const IMPORTED: Statement = Statement {
     idempotent: true,
     batchable: false,
 };
-const LOST_BEFORE: Statement = Statement {
-    kind: StatementKind::Service,
-    text: "SELECT lost_before FROM claimlock.service WHERE is_only",
-    idempotent: true,
-    batchable: false,
-};
 const SET_IMPORTED: Statement = Statement {
     kind: StatementKind::Service,
     text: "UPDATE claimlock.service SET imported_at = clock_timestamp() \
@@ -40,7 +34,11 @@ const SET_IMPORTED: Statement = Statement {
 impl Ledger {
     /// Stores the limits enforced by the SQL functions that applications call. Runs at every
     /// startup.
-    pub async fn configure(&self, limits: &Limits, deadline: Instant) -> Result<(), Failure> {
+    pub(crate) async fn configure(
+        &self,
+        limits: &Limits,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let bytes = |bytes: usize| i64::try_from(bytes).unwrap_or(i64::MAX);
         let tenants: Value = limits
             .max_retention
@@ -69,7 +67,7 @@ impl Ledger {
     }
 
     /// Whether the initial import from Redis has finished.
-    pub async fn imported(&self, deadline: Instant) -> Result<bool, Failure> {
+    pub(crate) async fn imported(&self, deadline: Instant) -> Result<bool, Failure> {
         let rows = self
             .query_background(IMPORTED, &[], deadline)
             .await
@@ -80,22 +78,8 @@ impl Ledger {
         }
     }
 
-    /// Rows below this version may have been lost when the ledger was rolled back to an earlier
-    /// state. Redis may still have them.
-    pub async fn lost_before(&self, deadline: Instant) -> Result<i64, Failure> {
-        let rows = self.query_background(LOST_BEFORE, &[], deadline).await;
-        match rows.map_err(into_failure)?.first() {
-            Some(row) => row.try_get(0).map_err(internal_error),
-            None => Ok(0),
-        }
-    }
-
-    /// Marks the import from Redis as finished.
-    pub async fn set_imported(&self, deadline: Instant) -> Result<(), Failure> {
-        self.finish_import(None, deadline).await
-    }
-
-    /// Like [`Ledger::set_imported`], unless a `restored()` has changed `lost_before` meanwhile.
+    /// Marks the import from Redis as finished, unless a `restored()` has changed `lost_before`
+    /// meanwhile. That is the version below which a rollback of the ledger may have lost rows.
     pub(crate) async fn finish_import(
         &self,
         lost_before: Option<i64>,

@@ -4,9 +4,9 @@
 //! would stay on an arbitrary backend, and a lock on a second connection could exhaust the pool.
 
 use super::LedgerSettings;
-use super::connector::{BadLedgerUrl, ConnectError, Connected, Connector};
-use super::error::describe;
 use super::migration::{self, ADDITIONS, HISTORY, LATEST, Migration};
+use claimlock_common::postgres::connector::{BadLedgerUrl, ConnectError, Connected, Connector};
+use claimlock_common::postgres::describe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -109,7 +109,7 @@ impl Schema {
     ///
     /// Fails if the URL is invalid or refers to unusable TLS files.
     pub fn at(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
-        let connector = Arc::new(Connector::of(settings)?);
+        let connector = Arc::new(settings.connector()?);
         Ok(Self::of(connector))
     }
 
@@ -154,7 +154,7 @@ impl Schema {
         })
     }
 
-    /// Checks that the schema is up to date, apart from optional migrations.
+    /// Checks that the schema is up to date.
     ///
     /// # Errors
     ///
@@ -173,16 +173,15 @@ impl Schema {
         if !may_migrate {
             return self.is_migrated().await;
         }
-        let migrated = self.migrate().await;
-        // A user or pooler that can never migrate may do without optional migrations.
-        let is_forbidden = match &migrated {
-            Err(MigrateError::Away(cause)) => cause.contains("statement pooling"),
-            other => matches!(other, Err(MigrateError::NotAllowed(_))),
-        };
-        if is_forbidden && self.is_migrated().await.is_ok() {
-            return Ok(());
-        }
-        let migrated = migrated?;
+        let migrated = self.migrate().await.map_err(|error| match error {
+            // Retrying cannot help, because this pooler never allows a transaction.
+            MigrateError::Away(cause) if cause.contains("statement pooling") => {
+                MigrateError::Failed(format!(
+                    "{cause}; run `claimlock migrate` with a direct connection to PostgreSQL"
+                ))
+            }
+            other => other,
+        })?;
         for name in migrated.applied {
             tracing::info!(migration = name, "applied ledger migration");
         }
@@ -224,10 +223,10 @@ impl Schema {
     }
 }
 
-/// Returns the schema version if no required migrations are pending.
-pub(super) fn require_up_to_date(missing: &[Migration]) -> Result<i32, MigrateError> {
-    if missing.iter().all(Migration::is_optional) {
-        return Ok(missing.first().map_or(LATEST, |next| next.version - 1));
+/// Returns the schema version if no migrations are pending.
+pub(crate) fn require_up_to_date(missing: &[Migration]) -> Result<i32, MigrateError> {
+    if missing.is_empty() {
+        return Ok(LATEST);
     }
     let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
     Err(MigrateError::Behind(names.join(", ")))
@@ -240,7 +239,7 @@ fn newest(migrations: &[Migration]) -> i32 {
 
 /// Validates the migration history and returns the pending migrations in order.
 /// Compatible migrations of later releases are ignored.
-pub(super) async fn missing(
+pub(crate) async fn missing(
     client: &Client,
     known: &[Migration],
 ) -> Result<Vec<Migration>, MigrateError> {

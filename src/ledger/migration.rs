@@ -1,19 +1,20 @@
 //! The files of `migrations/`, embedded by the build script.
 //!
-//! A migration whose first line is `-- compatible` must leave every earlier binary working, with
+//! A migration whose first line is `-- compatible` must leave the previous release working, with
 //! the grants that it already has. Any other migration makes earlier binaries refuse to start.
+//! The `-- optional` line of some migrations has no effect, but is part of their checksums.
 
 use siphasher::sip::SipHasher13;
 use std::fmt;
 
 /// Every migration, in order of version.
-pub(super) const ALL: &[Migration] = include!(concat!(env!("OUT_DIR"), "/migrations.rs"));
+pub(crate) const ALL: &[Migration] = include!(concat!(env!("OUT_DIR"), "/migrations.rs"));
 /// The version of a fully migrated schema.
-pub(crate) const LATEST: i32 = ALL[ALL.len() - 1].version;
+pub(super) const LATEST: i32 = ALL[ALL.len() - 1].version;
 
 /// The file `V<version>__<name>.sql`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Migration {
+pub(crate) struct Migration {
     pub(super) version: i32,
     pub(super) name: &'static str,
     pub(super) sql: &'static str,
@@ -32,11 +33,6 @@ impl Migration {
             Some("-- compatible") => ADDITIONS,
             _ => HISTORY,
         }
-    }
-
-    /// Whether this binary also runs without the migration.
-    pub(super) fn is_optional(&self) -> bool {
-        self.sql.lines().nth(1) == Some("-- optional")
     }
 
     /// Ledgers store this value, so the algorithm must never change.

@@ -4,14 +4,14 @@
 //! the statement is cancelled and the connection discarded. It keeps its pool slot until then, so a
 //! slow server never gets more than the configured number of connections.
 
-use super::cancel::Canceller;
-use super::connector::{ConnectError, Connector, connect_timeout};
-use super::error::describe;
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::clock::Clock;
 use bb8_postgres::bb8::{
     ErrorSink, ManageConnection, Pool as Connections, PooledConnection, QueueStrategy,
 };
+use claimlock_common::postgres::cancel::Canceller;
+use claimlock_common::postgres::connector::{ConnectError, Connector, connect_timeout};
+use claimlock_common::postgres::describe;
+use claimlock_domain::clock::Clock;
 use futures_util::FutureExt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

@@ -1,16 +1,17 @@
 //! Query execution: deadlines, retries and the choice between a direct query and a group commit.
 //! Each attempt takes one round trip.
 
-use super::error::{LOCK_NOT_AVAILABLE, QueryError, describe, into_failure};
+use super::error::{LOCK_NOT_AVAILABLE, QueryError, into_failure};
 use super::group_commit::BatchResult;
 use super::incarnation::{self, Pin};
 use super::pool::{Checkout, Pool};
 use super::replication::cancelled_waits;
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, unavailable};
-use crate::domain::clock;
-use crate::domain::failure::{Cause, Failure};
-use crate::trace;
+use claimlock_common::postgres::describe;
+use claimlock_common::trace;
+use claimlock_domain::clock;
+use claimlock_domain::failure::{Cause, Failure};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;

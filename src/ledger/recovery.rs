@@ -1,11 +1,10 @@
 //! Statements for recovering lost commits from the cache. `coordinator/tiers/recovery.rs` decides.
 
-use super::Ledger;
-use super::incarnation;
 use super::query::read;
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
+use super::{Ledger, incarnation};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
 use std::time::Instant;
 use tokio_postgres::types::Type;
 
@@ -22,7 +21,7 @@ const VERSIONS: Statement = Statement {
     idempotent: true,
     batchable: false,
 };
-/// Migration V11 is optional.
+/// The user may lack the grant.
 const HAS_STATE: Statement = Statement {
     text: "SELECT WHERE has_function_privilege(to_regproc('claimlock.recovery_state'), 'EXECUTE')",
     ..VERSIONS
@@ -51,7 +50,7 @@ const BUMP: Statement = Statement {
 pub(crate) struct RecoveryState {
     /// Commits were lost, and no instance has finished recovering them.
     pub(crate) is_pending: bool,
-    /// The sweep has deleted no row with a higher version. `None` without migration V11.
+    /// The sweep has deleted no row with a higher version. `None` if the user may not read it.
     pub(crate) swept_version: Option<i64>,
 }
 

@@ -8,7 +8,7 @@
 use super::error::into_failure;
 use super::statement::{Statement, StatementKind};
 use super::{Ledger, unavailable};
-use crate::domain::failure::Failure;
+use claimlock_domain::failure::Failure;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 use tokio::sync::Mutex;
@@ -45,7 +45,8 @@ macro_rules! select {
     };
 }
 
-pub(super) use {is_synchronous, select};
+pub(crate) use is_synchronous;
+pub(crate) use select;
 
 /// Writes WAL without locking or changing a row, and needs no grant.
 const BARRIER: Statement = Statement {

@@ -1,12 +1,12 @@
 //! Conversion between domain values and the columns of the schema functions.
 
-use crate::domain::duration::Timestamp;
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::{Cause, Failure};
-use crate::domain::lease::LossReason;
-use crate::domain::name::ClaimId;
-use crate::domain::record::{Record, RecordState, RecordedResponse, SpentToken};
-use crate::domain::response::StoredResponse;
+use claimlock_domain::duration::Timestamp;
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::{Cause, Failure};
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::record::{Record, RecordState, RecordedResponse, SpentToken};
+use claimlock_domain::response::StoredResponse;
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 use tokio_postgres::Row;

@@ -5,8 +5,8 @@ use super::Ledger;
 use super::error::into_failure;
 use super::row::internal_error;
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::failure::Failure;
 use crate::metrics::SweepAction;
+use claimlock_domain::failure::Failure;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio_postgres::types::Type;
@@ -75,7 +75,7 @@ impl SteadyClock {
 
 impl Ledger {
     /// Runs the sweep loop forever.
-    pub async fn sweep(&self) -> Infallible {
+    pub(crate) async fn sweep(&self) -> Infallible {
         let swept_at = loop {
             match self.swept_at().await {
                 Ok(swept_at) => break swept_at,

@@ -4,12 +4,12 @@ use super::query::read;
 use super::replication::is_synchronous;
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, incarnation};
-use crate::domain::data_loss::Standbys;
-use crate::domain::failure::Failure;
+use claimlock_domain::data_loss::Standbys;
+use claimlock_domain::failure::Failure;
 use std::time::Instant;
 use tokio_postgres::types::Type;
 
-/// Migration V14 is optional.
+/// The user may lack the grant.
 const CAN_CHECK: Statement = Statement {
     kind: StatementKind::Watch,
     text: "SELECT WHERE has_function_privilege(to_regproc('claimlock.check_timeline'), 'EXECUTE')",
@@ -63,7 +63,7 @@ impl Ledger {
         (self.0.guard.get()).is_some_and(|guard| guard.refuses_possible_loss)
     }
 
-    /// Returns `None` without migration V14. The handle must be pinned.
+    /// Returns `None` if the user may not read it. The handle must be pinned.
     pub(crate) async fn timeline(&self, deadline: Instant) -> Result<Option<Timeline>, Failure> {
         self.check_timeline(false, None, deadline).await
     }

@@ -7,11 +7,11 @@ use super::query::read;
 use super::replication::select;
 use super::row::{Reply, internal_error, left};
 use super::statement::{Parameter, Statement, StatementKind};
-use crate::domain::duration::Timestamp;
-use crate::domain::encryption::Part;
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
-use crate::domain::uncertain::{IndexEntry, IndexPage, IndexPosition, Inspected, OnExpiry};
+use claimlock_domain::duration::Timestamp;
+use claimlock_domain::encryption::Part;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::uncertain::{IndexEntry, IndexPage, IndexPosition, Inspected, OnExpiry};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::Type;
 

@@ -32,11 +32,11 @@ const UNKNOWN: &str = "unknown";
 
 /// A numeric gRPC status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Code(pub i32);
+pub(crate) struct Code(pub i32);
 
 /// A gRPC method as declared in the proto files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MethodName {
+pub(crate) struct MethodName {
     /// The fully qualified service name.
     pub service: String,
     /// The method name.
@@ -60,7 +60,7 @@ impl MethodName {
 
 /// Metrics for each served method, plus one shared set for unknown methods.
 #[derive(Clone, Debug)]
-pub struct CallMetrics {
+pub(crate) struct CallMetrics {
     /// Keyed by request path, `/service/method`.
     known: Arc<HashMap<String, Arc<MethodMetrics>>>,
     unknown: Arc<MethodMetrics>,
@@ -102,14 +102,14 @@ impl CallMetrics {
     }
 
     /// Returns the metrics for a request path.
-    pub fn at(&self, path: &str) -> &Arc<MethodMetrics> {
+    pub(crate) fn at(&self, path: &str) -> &Arc<MethodMetrics> {
         self.known.get(path).unwrap_or(&self.unknown)
     }
 }
 
 /// The series of one method.
 #[derive(Debug)]
-pub struct MethodMetrics {
+pub(crate) struct MethodMetrics {
     name: String,
     handled: [Counter; CODES.len()],
     handling: Histogram,
@@ -117,12 +117,12 @@ pub struct MethodMetrics {
 
 impl MethodMetrics {
     /// `service/method`, or `_OTHER` for unknown methods.
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
     /// Records a completed RPC.
-    pub fn handled(&self, code: Code, took: Duration) {
+    pub(crate) fn handled(&self, code: Code, took: Duration) {
         // The gRPC specification maps undefined codes to UNKNOWN.
         let number = usize::try_from(code.0).unwrap_or(2);
         self.handled.get(number).unwrap_or(&self.handled[2]).inc();

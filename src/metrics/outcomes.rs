@@ -1,9 +1,9 @@
 //! Outcome counters for claims and lock acquisitions, optionally labelled by tenant.
 
 use super::{Counters, Labels};
-use crate::domain::claim::ClaimOutcome;
-use crate::domain::lock::AcquireOutcome;
-use crate::domain::name::Tenant;
+use claimlock_domain::claim::ClaimOutcome;
+use claimlock_domain::lock::AcquireOutcome;
+use claimlock_domain::name::Tenant;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use std::collections::HashMap;
@@ -11,11 +11,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 /// The maximum number of tenants that get their own label value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TenantLimit(pub usize);
+pub(crate) struct TenantLimit(pub usize);
 
 impl TenantLimit {
     /// Disables the tenant label.
-    pub fn none() -> Self {
+    pub(crate) fn none() -> Self {
         Self(0)
     }
 }
@@ -126,7 +126,7 @@ impl TenantCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::lease::LossReason;
+    use claimlock_domain::lease::LossReason;
 
     fn counted(limit: usize, tenants: &[&str]) -> Vec<String> {
         let mut registry = Registry::default();

@@ -1,6 +1,6 @@
 //! The backlog of uncertain claims. Every instance reports the whole deployment's.
 
-use crate::domain::uncertain::Backlog;
+use claimlock_domain::uncertain::Backlog;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;

@@ -2,7 +2,7 @@
 
 use super::status::from_failure;
 use crate::coordinator::CallTime;
-use crate::domain::failure::Failure;
+use claimlock_domain::failure::Failure;
 use http::HeaderMap;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

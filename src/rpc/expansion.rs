@@ -1,7 +1,7 @@
 //! Bounds what a request expands to, before it is decoded. Only a repeated field can outgrow its
 //! encoding, and requests have one: a stored response's headers. A test in `server` checks that.
 
-use claimlock_client::internal::proto::{Header, StoredResponse};
+use claimlock_client::proto::{Header, StoredResponse};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::ops::Range;

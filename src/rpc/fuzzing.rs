@@ -3,16 +3,16 @@
 use super::expansion::HeaderLimit;
 use super::handlers::convert;
 use super::{connect, descriptors};
-use crate::domain::duration::{Millis, Retention};
-use crate::domain::failure::Failure;
-use crate::domain::limits::Limits;
-use crate::domain::permit::Permit;
-use claimlock_client::internal::proto::ResolveInspectedClaimRequest;
-use claimlock_client::internal::proto::{
+use claimlock_client::proto::{
     AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, GetClaimRequest,
     GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest, PipelineRequest,
     ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
+    ResolveInspectedClaimRequest,
 };
+use claimlock_domain::duration::{Millis, Retention};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::limits::Limits;
+use claimlock_domain::permit::Permit;
 use prost::Message;
 use prost_reflect::DynamicMessage;
 use std::sync::Arc;
@@ -174,6 +174,6 @@ pub fn json(data: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus_satisfies_invariants() {
-    crate::domain::fuzzing::tests::run("request", request);
-    crate::domain::fuzzing::tests::run("json", json);
+    claimlock_domain::fuzzing::tests::run("request", request);
+    claimlock_domain::fuzzing::tests::run("json", json);
 }

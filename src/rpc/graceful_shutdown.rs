@@ -10,7 +10,7 @@ const LEFT_AT_CUT: u32 = 3;
 
 /// The three phases of a graceful shutdown. A phase begins when its token is cancelled.
 #[derive(Clone, Debug, Default)]
-pub struct GracefulShutdown {
+pub(crate) struct GracefulShutdown {
     /// Stop accepting connections and requests. In-flight requests may finish, and clients with
     /// open streams are told to reconnect.
     pub drain: CancellationToken,
@@ -32,7 +32,7 @@ impl GracefulShutdown {
 
     /// Runs all three phases, the last shortly before `grace` elapses. Calls `late` when the second
     /// phase begins.
-    pub async fn within(&self, grace: Duration, late: impl FnOnce()) {
+    pub(crate) async fn within(&self, grace: Duration, late: impl FnOnce()) {
         let end = Instant::now() + grace;
         self.drain.cancel();
         tokio::time::sleep_until((end - grace / 20 * LEFT_AT_HURRY).into()).await;

@@ -4,8 +4,8 @@
 //! table with the served descriptors. Metric labels and span names come from those descriptors.
 
 use crate::access::Caller;
-use crate::domain::permit::Role;
-use claimlock_client::internal::proto;
+use claimlock_client::proto;
+use claimlock_domain::permit::Role;
 
 /// What the connection and the middleware know about a method before its messages are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,7 +33,7 @@ use tonic::service::Routes;
 
 /// The gRPC listener and its TLS configuration.
 #[derive(Debug)]
-pub struct Port {
+pub(crate) struct Port {
     /// The bound socket.
     pub listener: TcpListener,
     /// `None` serves plaintext.
@@ -45,26 +45,17 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Reflection copies a request into its response or error several times, outside the memory limit.
 const MAX_REFLECTION_BYTES: usize = 4 * 1024;
 
-/// [`ServeSettings`], and the settings that cannot be added to that public struct.
-pub(crate) struct ServeOptions {
-    pub(crate) settings: ServeSettings,
-    /// The maximum duration of a resumable call.
-    pub(crate) max_stream_duration: Option<Duration>,
-    pub(crate) http_api: bool,
-}
-
 /// Serves gRPC and the HTTP API until shutdown. Returns when all connections have closed.
-pub(crate) async fn serve_with(
+pub(crate) async fn serve(
     port: Port,
     coordinator: Coordinator,
     health: Health,
     metrics: Metrics,
     authenticator: Authenticator,
-    options: ServeOptions,
+    settings: ServeSettings,
     shutdown: GracefulShutdown,
 ) {
-    let (settings, http_api) = (options.settings, options.http_api);
-    if http_api {
+    if settings.http_api {
         // Otherwise the first HTTP call would wait for this before its deadline starts to count.
         LazyLock::force(&descriptors::POOL);
     }
@@ -73,7 +64,7 @@ pub(crate) async fn serve_with(
         observer: Observer::new(&metrics, &DESCRIPTOR_SETS),
         service: router(coordinator, &health, settings),
         shutdown: Arc::new(shutdown.clone()),
-        rotation: Rotation::new(options.max_stream_duration, health.stores.clone()),
+        rotation: Rotation::new(settings.max_stream_duration, health.stores.clone()),
         peer: None,
         tls_missing: false,
         certificate: None,
@@ -87,7 +78,7 @@ pub(crate) async fn serve_with(
     accept_until(&shutdown.drain, listener, |stream, peer| {
         if let Some(state) = admission.admit(peer) {
             let (tls, middleware) = (tls.clone(), middleware.clone());
-            let connection = serve_connection(stream, state, tls, middleware, settings, http_api);
+            let connection = serve_connection(stream, state, tls, middleware, settings);
             connections.spawn(connection);
         }
     })

@@ -1,9 +1,10 @@
 //! Maps failures to gRPC statuses. No other module does this.
 
-use crate::domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
-use crate::log_throttle::LogThrottle;
-use crate::trace::{self, REFUSALS};
-use claimlock_client::internal::proto::{CallError, InvalidField, InvalidFields};
+use claimlock_client::proto::{CallError, InvalidField, InvalidFields};
+use claimlock_common::log_throttle::LogThrottle;
+use claimlock_common::trace;
+use claimlock_common::trace::REFUSALS;
+use claimlock_domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use std::collections::HashMap;
@@ -116,8 +117,7 @@ pub(super) const fn flood_throttle() -> LogThrottle {
     LogThrottle::new(20, Duration::from_secs(10))
 }
 
-/// Marks an error as having had no effect, so that clients send no rollback. Clients up to 0.3.0
-/// match the message's suffix.
+/// Marks an error as having had no effect, so that clients send no rollback.
 pub(super) fn not_executed(status: &Status) -> Status {
     let mut details = status.get_error_details();
     if let Some(mut info) = details.error_info().cloned() {
@@ -451,7 +451,7 @@ fn is_name(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::permit::Role;
+    use claimlock_domain::permit::Role;
 
     const SECRET: &str = "redis://user:secret@db.internal:6379 SELECT 1";
 

@@ -7,10 +7,11 @@
 use super::retry::until;
 use super::scan::partial_deadline;
 use super::{Store, keys, unavailable};
-use crate::domain::failure::Failure;
+use claimlock_domain::failure::Failure;
 use redis::Cmd;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,7 +28,6 @@ pub(super) struct Counters {
     /// Calls that may have changed an indexed claim.
     pub(super) changes: Counter,
     is_announced: AtomicBool,
-    saw_old_server: AtomicBool,
 }
 
 #[derive(Default)]
@@ -91,12 +91,6 @@ impl Store {
     pub(crate) async fn publish_activity(&self) -> Result<Duration, Failure> {
         let deadline = Instant::now() + self.timeout();
         self.heartbeat(deadline).await?;
-        // Version 0.3.0 sends no heartbeats, but holds its turn at the scan almost all the time.
-        let turn = self.scan_key(":t", deadline).await?;
-        let is_running = self.query(&turn, &Cmd::exists(&turn), deadline).await?;
-        if self.activity.saw_old_server.swap(is_running, Relaxed) || is_running {
-            self.activity.additions.increment();
-        }
         Ok(HEARTBEAT_INTERVAL)
     }
 

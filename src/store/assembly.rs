@@ -6,7 +6,7 @@
 
 const PRELUDE: &str = include_str!("../../lua/shared/prelude.lua");
 const BASE: &str = include_str!("../../lua/shared/base.lua");
-pub(crate) const BATCH: &str = include_str!("../../lua/shared/batch.lua");
+const BATCH: &str = include_str!("../../lua/shared/batch.lua");
 
 /// The files that a group of scripts shares.
 pub(crate) struct Family {
@@ -87,7 +87,7 @@ fn constants(line: &str) -> Option<&str> {
 }
 
 /// Redis requires the shebang to be the first line.
-pub(crate) fn split_shebang(script: &str) -> (&str, &str) {
+fn split_shebang(script: &str) -> (&str, &str) {
     let end = script.find('\n').filter(|_| script.starts_with("#!"));
     script.split_at(end.map_or(0, |end| end + 1))
 }

@@ -6,23 +6,22 @@ use super::commands::{query_all, within};
 use super::leases::StreamRequest;
 use super::reply::{Fields, internal_error};
 use super::{Store, keys, scripts};
-use crate::domain::claim::{Claim, ClaimOutcome};
-use crate::domain::failure::Failure;
-use crate::domain::name::{ClaimId, Prefix};
-use crate::domain::page::Position;
-use crate::domain::record::{Record, RecordState, RecordedResponse, SpentToken};
-use crate::trace::Holder;
+use claimlock_common::trace::Holder;
+use claimlock_domain::claim::{Claim, ClaimOutcome};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::{ClaimId, Prefix};
+use claimlock_domain::page::Position;
+use claimlock_domain::record::{Record, RecordState, RecordedResponse, SpentToken};
 use futures_util::future::join_all;
 use redis::{Pipeline, Value};
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The result of looking up a claim in the cache.
 #[derive(Debug)]
-pub enum CacheLookup {
+pub(crate) enum CacheLookup {
     /// A hit that needs no confirmation from the ledger.
     Final(ClaimOutcome),
     /// A hit that is valid unless the ledger has a newer version than this.
@@ -35,7 +34,7 @@ pub enum CacheLookup {
 
 /// Subscribers to register when writing a cache entry.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CacheSubscribers {
+pub(crate) struct CacheSubscribers {
     /// A request on this instance is waiting for the in-flight claim to end.
     pub waits_here: bool,
     /// The keep-alive stream request that renewed the lease.
@@ -56,26 +55,8 @@ pub(crate) type ExpiredHolder = OnceLock<(i64, Holder)>;
 impl Store {
     /// Tries to serve a claim from the cache, ignoring entries older than the ledger's `epoch`.
     /// With `notify_on_end`, this instance gets a wake-up when a conflicting in-flight claim ends.
-    pub async fn peek_claim(
-        &self,
-        claim: &Claim,
-        notify_on_end: bool,
-        epoch: i64,
-        deadline: Instant,
-    ) -> Result<CacheLookup, Failure> {
-        self.peek_claim_of(
-            None,
-            claim,
-            notify_on_end,
-            epoch,
-            &OnceLock::new(),
-            deadline,
-        )
-        .await
-    }
-
-    /// Like [`Store::peek_claim`], for the entries of the ledger with this ID.
-    pub(crate) async fn peek_claim_of(
+    /// `ledger` is the ID of the ledger whose entries count.
+    pub(crate) async fn peek_claim(
         &self,
         ledger: Option<i64>,
         claim: &Claim,
@@ -124,20 +105,8 @@ impl Store {
 
     /// Caches a ledger record, unless Redis has a newer version. If the cache is full, the entry has
     /// no response and expires within seconds.
-    pub async fn mirror_claim(
-        &self,
-        id: &ClaimId,
-        record: &Record,
-        subscribers: CacheSubscribers,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let mirrored = self.mirror_claim_of(None, id, record, subscribers, deadline);
-        mirrored.await.map(drop)
-    }
-
-    /// Like [`Store::mirror_claim`], for the ledger with this ID. Returns whether Redis held another
-    /// ledger's entry for the key.
-    pub(crate) async fn mirror_claim_of(
+    /// Returns whether Redis held the entry of a ledger with another ID.
+    pub(crate) async fn mirror_claim(
         &self,
         ledger: Option<i64>,
         id: &ClaimId,
@@ -199,7 +168,7 @@ impl Store {
 
     /// Returns a record that was never in the ledger, or that the ledger may have lost because its
     /// version is below `lost_before`.
-    pub async fn export_claim(
+    pub(crate) async fn export_claim(
         &self,
         id: &ClaimId,
         lost_before: i64,
@@ -241,7 +210,7 @@ impl Store {
     }
 
     /// Returns a page of the claim IDs in Redis and the position of the next page.
-    pub async fn scan_claim_ids(
+    pub(crate) async fn scan_claim_ids(
         &self,
         from: &Position,
         deadline: Instant,
@@ -254,13 +223,13 @@ impl Store {
     }
 
     /// How long a request waits for Redis before falling back to the ledger.
-    pub fn short_timeout(&self) -> Duration {
+    pub(crate) fn short_timeout(&self) -> Duration {
         self.settings.timeout / CACHE_TIMEOUT_DIVISOR
     }
 
     /// Whether the last health check succeeded, apart from replica acknowledgements;
     /// `true` before the first.
-    pub fn seems_up(&self) -> bool {
+    pub(crate) fn seems_up(&self) -> bool {
         self.up.load(Ordering::Relaxed)
     }
 

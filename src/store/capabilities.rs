@@ -21,14 +21,14 @@ const CONFIRMATIONS: usize = 2;
 const DOUBTFUL_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Capabilities {
+pub(crate) struct Capabilities {
     /// Why neither claims nor locks can work.
-    pub(super) problem: Option<String>,
+    pub(crate) problem: Option<String>,
     /// Whether the problem is that it cannot load the scripts.
     pub(super) is_too_old: bool,
     /// Why some requests will fail.
-    pub(super) warning: Option<String>,
-    pub(super) sharding: Sharding,
+    pub(crate) warning: Option<String>,
+    pub(crate) sharding: Sharding,
     /// Whether a stricter sharding is ruled out.
     pub(super) is_conclusive: bool,
     /// Whether the sharding was inferred from an error that does not name it.
@@ -40,7 +40,7 @@ pub(super) struct Capabilities {
 impl Capabilities {
     /// Writes nothing. A cluster node needs an unused key in one of its slots.
     /// An error, such as LOADING, says nothing about the capabilities.
-    pub(super) async fn probe(
+    pub(crate) async fn probe(
         connection: &mut MultiplexedConnection,
         cluster_key: Option<&str>,
     ) -> RedisResult<Self> {

@@ -4,28 +4,29 @@ use super::arguments::Arguments;
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
 use super::{Store, keys, scripts};
-use crate::domain::claim::{
+use claimlock_common::trace;
+use claimlock_common::trace::{Holder, Identifiers, Loss, Origin};
+use claimlock_domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Claimed,
-    Complete, CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, ResolveClaim,
-    Resolved, Uncertain,
+    Complete, CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Resolved, Uncertain,
 };
-use crate::domain::duration::{Millis, Retention, Timestamp};
-use crate::domain::encryption::{self, Encryptor, Part};
-use crate::domain::failure::Failure;
-use crate::domain::fingerprint::mark_origin;
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::receipt::Receipt;
-use crate::domain::response::StoredResponse;
-use crate::domain::token::{ClaimToken, Nonce};
-use crate::domain::uncertain::{Change, Condition, Inspected};
-use crate::trace::{self, Holder, Identifiers, Loss, Origin};
+use claimlock_domain::duration::{Millis, Retention, Timestamp};
+use claimlock_domain::encryption;
+use claimlock_domain::encryption::{Encryptor, Part};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::fingerprint::mark_origin;
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::receipt::Receipt;
+use claimlock_domain::response::StoredResponse;
+use claimlock_domain::token::{ClaimToken, Nonce};
+use claimlock_domain::uncertain::{Change, Condition, Inspected};
 use std::time::{Duration, Instant};
 
 impl Store {
     /// Claims a key. `nonce` identifies the request for [`Store::undo_claim`]. With
     /// `notify_on_end`, this instance gets a wake-up when a conflicting in-flight claim ends.
-    pub async fn claim(
+    pub(crate) async fn claim(
         &self,
         claim: &Claim,
         nonce: &Nonce,
@@ -186,7 +187,7 @@ impl Store {
 
     /// Subscribes this instance to the end of an in-flight claim. Returns the remaining lease time,
     /// rounded up, or `None` if the claim has already ended.
-    pub async fn watch_claim(
+    pub(crate) async fn watch_claim(
         &self,
         id: &ClaimId,
         deadline: Instant,
@@ -211,7 +212,7 @@ impl Store {
     }
 
     /// Rolls back the grant created by the request `nonce`, unless a client has received it.
-    pub async fn undo_claim(
+    pub(crate) async fn undo_claim(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
@@ -237,7 +238,7 @@ impl Store {
 
     /// Renews a claim's lease and saves the checkpoint, if any. `stream_request` is set for
     /// renewals from a keep-alive stream.
-    pub async fn renew_claim(
+    pub(crate) async fn renew_claim(
         &self,
         renewal: &RenewClaim,
         stream_request: Option<StreamRequest>,
@@ -269,7 +270,7 @@ impl Store {
     }
 
     /// Completes a claim and stores its response.
-    pub async fn complete(
+    pub(crate) async fn complete(
         &self,
         completion: &Complete,
         deadline: Instant,
@@ -329,7 +330,7 @@ impl Store {
     }
 
     /// Abandons a claim.
-    pub async fn abandon(
+    pub(crate) async fn abandon(
         &self,
         abandonment: &Abandon,
         deadline: Instant,
@@ -360,7 +361,7 @@ impl Store {
     }
 
     /// Returns a claim's details, or `None` if the key is unknown.
-    pub async fn get_claim(
+    pub(crate) async fn get_claim(
         &self,
         id: &ClaimId,
         deadline: Instant,
@@ -407,14 +408,6 @@ impl Store {
     }
 
     /// Applies an operator's resolution to a claim.
-    pub async fn resolve_claim(
-        &self,
-        request: &ResolveClaim,
-        deadline: Instant,
-    ) -> Result<Resolved, Failure> {
-        self.change_claim(&request.clone().into(), deadline).await
-    }
-
     pub(crate) async fn change_claim(
         &self,
         request: &Change,

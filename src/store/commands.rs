@@ -27,7 +27,7 @@ pub(super) async fn query_each<const N: usize>(
     results.try_into().map_err(|_| unexpected_reply())
 }
 
-pub(super) async fn within<T>(
+pub(crate) async fn within<T>(
     timeout: Duration,
     request: impl Future<Output = RedisResult<T>>,
 ) -> RedisResult<T> {
@@ -61,17 +61,17 @@ pub(super) fn cluster_epochs(nodes: &str) -> HashMap<String, u64> {
 }
 
 /// The reply of HELLO, which unlike INFO and ROLE is open to every user.
-pub(super) struct Hello(pub(super) HashMap<String, String>);
+pub(crate) struct Hello(pub(crate) HashMap<String, String>);
 
 impl Hello {
     /// Some proxies reject HELLO. All properties are then unknown, and all checks pass.
-    pub(super) fn from_reply(reply: RedisResult<Value>) -> Self {
+    pub(crate) fn from_reply(reply: RedisResult<Value>) -> Self {
         let properties: HashMap<String, Value> = parse(reply).unwrap_or_default();
         let text = |(name, value)| Some((name, parse(Ok(value)).ok()?));
         Self(properties.into_iter().filter_map(text).collect())
     }
 
-    pub(super) fn get(&self, property: &str) -> Option<&str> {
+    pub(crate) fn get(&self, property: &str) -> Option<&str> {
         self.0.get(property).map(String::as_str)
     }
 
@@ -85,7 +85,7 @@ impl Hello {
     }
 
     /// Fails with the right URL scheme if the server runs in another mode.
-    pub(super) fn require_mode(&self, expected: &str) -> RedisResult<()> {
+    pub(crate) fn require_mode(&self, expected: &str) -> RedisResult<()> {
         let mode = self.get("mode").filter(|mode| *mode != expected);
         let (kind, form) = match mode {
             Some("sentinel") => ("a Sentinel", "redis+sentinel://HOST:PORT/NAME"),

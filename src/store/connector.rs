@@ -3,20 +3,19 @@
 mod connection;
 mod tls;
 
-use crate::endpoint::redis::Endpoint;
-use crate::text_file;
-use crate::tls::explain;
-pub(super) use connection::MultiplexedConnection;
+use crate::redis_endpoint::Endpoint;
+use claimlock_common::text_file;
+use claimlock_common::tls::explain;
+pub(crate) use connection::MultiplexedConnection;
 use redis::aio::PubSub;
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind,
-    IntoConnectionInfo as _, RedisConnectionInfo, RedisError, RedisResult,
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo as _,
+    RedisConnectionInfo, RedisError, RedisResult,
 };
 use std::error::Error;
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fmt, io};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Limits of one socket write, sized for a burst of requests from a stream.
@@ -63,7 +62,7 @@ impl From<&str> for ConnectOptions {
 /// Opens Redis connections. Files are reread for every connection, so rotated passwords and
 /// certificates need no restart.
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(crate) struct Connector {
     options: ConnectOptions,
     endpoint: Arc<Endpoint>,
     /// The first address in the URL, wherever `info` points.
@@ -72,7 +71,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    pub(super) fn new(options: ConnectOptions) -> Result<Self, BadUrl> {
+    pub(crate) fn new(options: ConnectOptions) -> Result<Self, BadUrl> {
         // For dependencies that use the default. Fails harmlessly if one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let endpoint = Arc::new(Endpoint::parse(&options.url).map_err(|_| BadUrl)?);
@@ -98,12 +97,12 @@ impl Connector {
         })
     }
 
-    pub(super) fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
     /// The distinct addresses in the URL.
-    pub(super) fn seeds(&self) -> Vec<ConnectionAddr> {
+    pub(crate) fn seeds(&self) -> Vec<ConnectionAddr> {
         let mut seeds = Vec::from_iter(self.endpoint.hosts.is_empty().then(|| self.origin.clone()));
         for (host, port) in &self.endpoint.hosts {
             let address = self.address(host.clone(), *port);
@@ -128,14 +127,14 @@ impl Connector {
     }
 
     /// A connector for the data node at `address`.
-    pub(super) fn at(&self, address: &ConnectionAddr) -> Self {
+    pub(crate) fn at(&self, address: &ConnectionAddr) -> Self {
         let mut connector = self.clone();
         connector.info = connector.info.set_addr(address.clone());
         connector
     }
 
     /// A connector for the Sentinel at `address`, which has its own credentials and no databases.
-    pub(super) fn sentinel(&self, address: &ConnectionAddr) -> Self {
+    pub(crate) fn sentinel(&self, address: &ConnectionAddr) -> Self {
         let mut login = RedisConnectionInfo::default().set_skip_set_lib_name();
         if let Some(user) = &self.endpoint.sentinel_user {
             login = login.set_username(user);
@@ -150,38 +149,23 @@ impl Connector {
     }
 
     /// Opens a connection without timeouts, because requests have their own deadlines.
-    pub(super) async fn connect(&self) -> RedisResult<MultiplexedConnection> {
-        self.log_in(|info| self.open(info)).await
+    pub(crate) async fn connect(&self) -> RedisResult<MultiplexedConnection> {
+        self.open(self.current_info()?).await
     }
 
     /// Opens a connection for subscriptions.
-    pub(super) async fn pubsub(&self) -> RedisResult<PubSub> {
-        self.log_in(|info| self.open_pubsub(info)).await
+    pub(crate) async fn pubsub(&self) -> RedisResult<PubSub> {
+        self.open_pubsub(self.current_info()?).await
     }
 
-    /// Calls `open` with each form of the password until one is not rejected.
-    async fn log_in<T, F>(&self, open: impl Fn(ConnectionInfo) -> F) -> RedisResult<T>
-    where
-        F: Future<Output = RedisResult<T>>,
-    {
-        let login = self.info.redis_settings();
-        let passwords = match (&self.options.password_file, login.password()) {
-            (Some(file), _) => text_file::passwords(file).map_err(|e| tls::unreadable(file, e))?,
-            (None, Some(password)) => text_file::password_forms(password),
-            (None, None) => Vec::new(),
+    /// The address and user, with the password that its file has now.
+    fn current_info(&self) -> RedisResult<ConnectionInfo> {
+        let Some(file) = &self.options.password_file else {
+            return Ok(self.info.clone());
         };
-        let mut rejected = None;
-        for password in passwords {
-            let login = login.clone().set_password(password);
-            match open(self.info.clone().set_redis_settings(login)).await {
-                Err(error) if is_wrong_password(&error) => rejected = Some(error),
-                opened => return opened,
-            }
-        }
-        match rejected {
-            Some(error) => Err(error),
-            None => open(self.info.clone()).await,
-        }
+        let password = text_file::read_secret(file).map_err(|e| tls::unreadable(file, e))?;
+        let login = self.info.redis_settings().clone().set_password(password);
+        Ok(self.info.clone().set_redis_settings(login))
     }
 
     async fn open(&self, info: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
@@ -226,7 +210,7 @@ impl Connector {
     }
 
     /// The address and user. Does not reflect the password file.
-    pub(super) fn info(&self) -> &ConnectionInfo {
+    pub(crate) fn info(&self) -> &ConnectionInfo {
         &self.info
     }
 
@@ -261,7 +245,7 @@ const CLOSED: [io::ErrorKind; 4] = [
 ];
 
 /// Describes a TLS error without revealing host names.
-pub(super) fn describe_tls_error(error: &rustls::Error) -> String {
+pub(crate) fn describe_tls_error(error: &rustls::Error) -> String {
     use rustls::{AlertDescription as Alert, CertificateError as Bad, Error};
     match error {
         Error::AlertReceived(
@@ -287,17 +271,12 @@ pub(super) fn describe_tls_error(error: &rustls::Error) -> String {
 }
 
 /// The underlying I/O error, which may wrap a TLS error.
-pub(super) fn io_error(error: &RedisError) -> Option<&io::Error> {
+pub(crate) fn io_error(error: &RedisError) -> Option<&io::Error> {
     let source = error.source()?;
     let shared = source.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
     shared.downcast_ref()
 }
 
-pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+pub(crate) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
-}
-
-/// RESP2 and RESP3 logins report it differently.
-fn is_wrong_password(error: &RedisError) -> bool {
-    error.kind() == ErrorKind::AuthenticationFailed || error.code() == Some("WRONGPASS")
 }

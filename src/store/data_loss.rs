@@ -3,8 +3,8 @@
 use super::commands::{self, is_out_of_memory};
 use super::connector::MultiplexedConnection;
 use super::{Store, keys, memory, unavailable};
-use crate::domain::data_loss::DataLoss;
-use crate::domain::failure::{Cause, Failure};
+use claimlock_domain::data_loss::DataLoss;
+use claimlock_domain::failure::{Cause, Failure};
 use redis::{AsyncCommands as _, Script};
 use std::time::Instant;
 

@@ -6,14 +6,13 @@
 
 mod aof;
 mod data_dir;
-pub mod inspect;
+pub(crate) mod inspect;
 mod memory;
 mod permissions;
 mod restore;
 mod server;
 
-use std::env;
-use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +24,7 @@ use tokio::task::JoinHandle;
 use tokio::time;
 
 use data_dir::{DataDir, failed_at};
-pub(crate) use memory::MemorySettings;
+pub use memory::MemorySettings;
 use memory::OomWatch;
 use server::{Launcher, Process};
 
@@ -46,6 +45,10 @@ pub struct EmbeddedSettings {
     /// second or two of writes. So does a server crash during a slow fsync, because the server
     /// keeps acknowledging writes that it has only buffered.
     pub fsync_always: bool,
+    /// Where to find the server's executable, in the syntax of `PATH`.
+    pub search_path: OsString,
+    /// The memory that the server may use.
+    pub memory: MemorySettings,
 }
 
 /// Why the embedded server could not be started.
@@ -154,30 +157,13 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    /// Starts a server from `PATH` or adopts the one running in the data directory, and restarts it
+    /// Starts a server or adopts the one running in the data directory, and restarts it
     /// whenever it exits.
     ///
     /// Returns once the server is ready, or after two seconds if it is still loading. If it exits
     /// before then, the error includes the end of its log.
     pub async fn start(settings: EmbeddedSettings) -> Result<Self, EmbeddedError> {
-        Self::start_from(settings, &env::var_os("PATH").unwrap_or_default()).await
-    }
-
-    /// Like [`Embedded::start`], but searches `search_path` instead of `PATH`.
-    pub async fn start_from(
-        settings: EmbeddedSettings,
-        search_path: &OsStr,
-    ) -> Result<Self, EmbeddedError> {
-        Self::start_within(settings, search_path, MemorySettings::UNLIMITED).await
-    }
-
-    /// Like [`Embedded::start_from`], but limits the server's memory.
-    pub(crate) async fn start_within(
-        settings: EmbeddedSettings,
-        search_path: &OsStr,
-        memory: MemorySettings,
-    ) -> Result<Self, EmbeddedError> {
-        let program = server::find_program(search_path, &settings.data_dir)
+        let program = server::find_program(&settings.search_path, &settings.data_dir)
             .ok_or(EmbeddedError::NoServerProgram)?;
         let dir = DataDir::open(&settings.data_dir)?;
         let mut has_lost_data = false;
@@ -193,9 +179,9 @@ impl Embedded {
         }
         let url = dir.socket_url();
         let socket = dir.socket_to_connect().to_owned();
-        let max_memory = memory.limit_for(dir.path());
+        let max_memory = settings.memory.limit_for(dir.path());
         let launcher = Launcher::new(program, dir, settings.fsync_always, max_memory);
-        let mut oom = OomWatch::new(&memory);
+        let mut oom = OomWatch::new(&settings.memory);
 
         let mut process = launcher.start_or_adopt().await?;
         let is_spawned = process.is_spawned();
@@ -316,5 +302,3 @@ async fn supervise(
         };
     }
 }
-
-pub use crate::compat::aliases::store_embedded::*;

@@ -2,9 +2,9 @@
 
 use super::reply::{Fields, Reply};
 use super::{cache, claims, keys, leases, locks};
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::Failure;
-use crate::domain::fuzzing::claim_id;
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::fuzzing::claim_id;
 use std::time::Instant;
 
 type Read = fn(&mut Reply) -> Result<(), Failure>;
@@ -49,5 +49,5 @@ pub fn reply(data: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus_satisfies_invariants() {
-    crate::domain::fuzzing::tests::run("reply", reply);
+    claimlock_domain::fuzzing::tests::run("reply", reply);
 }

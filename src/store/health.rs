@@ -9,7 +9,7 @@ use super::pool::Connection;
 use super::replication::NOT_REPLICATED;
 use super::topology::node::{Node, State};
 use super::{Store, WATCH_LOG_TARGET, warnings};
-use crate::log_throttle::health::{Health, HealthLog};
+use claimlock_common::log_throttle::health::{Health, HealthLog};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ struct Monitor {
 
 impl Store {
     /// Runs health checks until all receivers are dropped. The value is `false` until one succeeds.
-    pub fn watch(&self) -> watch::Receiver<bool> {
+    pub(crate) fn watch(&self) -> watch::Receiver<bool> {
         let (up, receiver) = watch::channel(false);
         tokio::spawn(self.clone().publish_health(up));
         receiver
@@ -317,7 +317,7 @@ async fn check_role_and_clock(conn: &Connection) -> RedisResult<()> {
 }
 
 /// Writes a short-lived key. After a rejected call, only a write shows that Redis has recovered.
-pub(super) async fn probe_write(
+pub(crate) async fn probe_write(
     connection: &mut MultiplexedConnection,
     key: &str,
 ) -> RedisResult<()> {

@@ -9,7 +9,7 @@
 //! cl:c:{tenant/scope/key}:r    response, if it is large or expires before the record
 //! cl:u, cl:u{number}           index of open claims: one in all, or one per slot
 //! the first index + :s, :d     progress of the scan that completes the index, and when it is due
-//! the first index + :n, :t     the turn at that scan, and that of version 0.3.0
+//! the first index + :n         the turn at that scan
 //! cl:u:a                       each instance's heartbeat: [time, additions, changes]
 //! cl:l:{tenant/resource}:h     lock holders
 //! cl:l:{tenant/resource}:e     end time of each hold
@@ -32,7 +32,7 @@
 //! ```
 
 use super::topology::slots;
-use crate::domain::name::{ClaimId, IdempotencyKey, LockId, Prefix, Resource, Scope, Tenant};
+use claimlock_domain::name::{ClaimId, IdempotencyKey, LockId, Prefix, Resource, Scope, Tenant};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, PercentEncode, percent_decode_str, utf8_percent_encode,
 };
@@ -41,10 +41,10 @@ use std::io::Write as _;
 use uuid::Uuid;
 
 /// The prefix of every key.
-pub(super) const PREFIX: &str = "cl:";
+pub(crate) const PREFIX: &str = "cl:";
 
 /// A short-lived key for test writes.
-pub(super) const PROBE: &str = "cl:probe";
+pub(crate) const PROBE: &str = "cl:probe";
 
 /// The scripts of a quorum member also know this name.
 pub(super) const MARKER: &str = "cl:q";
@@ -61,7 +61,7 @@ const LOCK: &str = "cl:l:{";
 const LOCK_ENDS: &str = "}:e";
 const QUORUM_GRANT: &str = "}:g";
 /// The prefix of every channel.
-pub(super) const CHANNEL: &str = "cl:w:";
+pub(crate) const CHANNEL: &str = "cl:w:";
 
 /// Escapes every character that is special in a key, hash tag or MATCH pattern.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -77,7 +77,7 @@ fn decode(part: &str) -> Option<String> {
 /// The KEYS of a script call. They are joined only when a command is written, because a lock has
 /// eight.
 #[derive(Clone, Debug)]
-pub(super) struct Keys {
+pub(crate) struct Keys {
     tag: String,
     suffixes: &'static [&'static str],
 }
@@ -97,7 +97,7 @@ impl Keys {
         self.count() * (self.tag.len() + 2)
     }
 
-    pub(super) fn to_vec(&self) -> Vec<String> {
+    pub(crate) fn to_vec(&self) -> Vec<String> {
         let key = |suffix: &&str| [&self.tag, *suffix].concat();
         self.suffixes.iter().map(key).collect()
     }
@@ -120,7 +120,7 @@ impl ToRedisArgs for Keys {
 }
 
 /// KEYS of the claim scripts: record, response.
-pub(super) fn claim(id: &ClaimId) -> Keys {
+pub(crate) fn claim(id: &ClaimId) -> Keys {
     let parts = [id.tenant.as_str(), id.scope.as_str(), id.key.as_str()];
     Keys {
         tag: tagged(CLAIM, parts),
@@ -144,7 +144,7 @@ fn tagged<const PARTS: usize>(start: &str, parts: [&str; PARTS]) -> String {
 }
 
 /// KEYS of the lock scripts: holders, ends, limits, spent, live, queue, waiters, deadlines.
-pub(super) fn lock(id: &LockId) -> Keys {
+pub(crate) fn lock(id: &LockId) -> Keys {
     Keys {
         tag: tagged(LOCK, [id.tenant.as_str(), id.resource.as_str()]),
         suffixes: &[":h", ":e", ":m", ":s", ":l", ":q", ":w", ":d"],
@@ -183,7 +183,7 @@ pub(super) fn marker() -> Keys {
 }
 
 /// A key for test writes whose cluster slot depends on `number`.
-pub(super) fn probe(number: u32) -> String {
+pub(crate) fn probe(number: u32) -> String {
     format!("{PROBE}{{{number}}}")
 }
 
@@ -204,10 +204,10 @@ pub(super) fn unused(key: &str) -> String {
 
 /// A random ID that identifies this process to scripts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct InstanceId(String);
+pub(crate) struct InstanceId(String);
 
 impl InstanceId {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Uuid::new_v4().simple().to_string())
     }
 
@@ -217,7 +217,7 @@ impl InstanceId {
 }
 
 /// The wake-up channel of an instance.
-pub(super) fn channel(instance_id: &InstanceId) -> String {
+pub(crate) fn channel(instance_id: &InstanceId) -> String {
     format!("{CHANNEL}{}", instance_id.as_str())
 }
 

@@ -2,10 +2,10 @@
 
 use super::reply::{Reply, internal_error};
 use super::{Store, keys, scripts};
-use crate::domain::clock::Clock;
-use crate::domain::duration::Millis;
-use crate::domain::failure::Failure;
-use crate::domain::lease::{KeepAliveOwner, LeaseName, LossReason, RenewOutcome};
+use claimlock_domain::clock::Clock;
+use claimlock_domain::duration::Millis;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{KeepAliveOwner, LeaseName, LossReason, RenewOutcome};
 use std::time::{Duration, Instant};
 
 /// Caps the suggested retry delay, because the holder may finish before its lease expires.
@@ -40,7 +40,7 @@ pub(super) fn loss(reply: &mut Reply) -> Result<LossReason, Failure> {
 
 /// Identifies a request on one of this instance's keep-alive streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StreamRequest {
+pub(crate) struct StreamRequest {
     /// The stream number.
     pub stream: u64,
     /// Latest possible arrival time on the Redis clock, in microseconds. Increases on a stream.
@@ -49,7 +49,7 @@ pub struct StreamRequest {
 
 /// The status of a lease relative to a keep-alive stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseStatus {
+pub(crate) enum LeaseStatus {
     /// The lease is attached to the stream.
     Kept {
         /// Remaining lease time.
@@ -63,13 +63,13 @@ pub enum LeaseStatus {
 
 impl Store {
     /// Waits for the first sample of the Redis clock, at most until `deadline`.
-    pub async fn wait_for_clock(&self, deadline: Instant) {
+    pub(crate) async fn wait_for_clock(&self, deadline: Instant) {
         // On failure, the next request reports the same error.
         self.topology.wait_for_server(deadline).await;
     }
 
     /// Converts an instant to Redis time. The estimate may be slightly early but is never late.
-    pub fn stamp(&self, at: Instant) -> i64 {
+    pub(crate) fn stamp(&self, at: Instant) -> i64 {
         let server = self.topology.reference_server();
         server.map_or(0, |server| server.clock.not_after(at))
     }
@@ -105,12 +105,12 @@ impl Store {
     }
 
     /// A stream ID that is unique across instances.
-    pub fn stream(&self, number: u64) -> String {
+    pub(crate) fn stream(&self, number: u64) -> String {
         format!("{}.{number}", self.instance_id.as_str())
     }
 
     /// Identifies a stream request to the ledger.
-    pub fn keeper(&self, stream_request: StreamRequest) -> KeepAliveOwner {
+    pub(crate) fn keeper(&self, stream_request: StreamRequest) -> KeepAliveOwner {
         KeepAliveOwner {
             stream: self.stream(stream_request.stream),
             asked: stream_request.stamp,
@@ -120,7 +120,7 @@ impl Store {
 
     /// Detaches a lease from the stream, if attached, without ending it. Returns the remaining
     /// time.
-    pub async fn detach(
+    pub(crate) async fn detach(
         &self,
         stream_request: StreamRequest,
         lease: &LeaseName,
@@ -141,7 +141,7 @@ impl Store {
     }
 
     /// Returns the status of a lease without modifying it.
-    pub async fn lease_status(
+    pub(crate) async fn lease_status(
         &self,
         stream: u64,
         lease: &LeaseName,
@@ -173,7 +173,7 @@ impl Store {
     }
 
     /// Ends the lease of a closed stream, unless it has moved to another stream.
-    pub async fn end_lease(
+    pub(crate) async fn end_lease(
         &self,
         stream: u64,
         lease: &LeaseName,

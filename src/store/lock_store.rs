@@ -5,16 +5,17 @@ use super::{
     Attempt, LeaseStatus, QueuePolicy, QueuePosition, QueueUpdate, Quorum, Store, StreamRequest,
     Waiter, WakeUp,
 };
-use crate::domain::failure::Failure;
-use crate::domain::lease::{LeaseName, RenewOutcome};
-use crate::domain::lock::{
+use claimlock_common::trace;
+use claimlock_common::trace::Holder;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{LeaseName, RenewOutcome};
+use claimlock_domain::lock::{
     AcquireLock, AcquireOutcome, ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo,
     ReleaseLock, ReleaseOutcome, RenewLock, WaiterInfo,
 };
-use crate::domain::name::LockId;
-use crate::domain::page::Page;
-use crate::domain::token::{LockToken, Nonce};
-use crate::trace::{self, Holder};
+use claimlock_domain::name::LockId;
+use claimlock_domain::page::Page;
+use claimlock_domain::token::{LockToken, Nonce};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

@@ -2,10 +2,11 @@
 
 use super::reply::Fields;
 use super::{Store, keys, scripts};
-use crate::domain::failure::Failure;
-use crate::domain::lease::LossReason;
-use crate::domain::name::LockId;
-use crate::trace::{self, Holder, Identifiers, Loss};
+use claimlock_common::trace;
+use claimlock_common::trace::{Holder, Identifiers, Loss};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::name::LockId;
 use std::time::Instant;
 
 impl Store {

@@ -3,9 +3,9 @@
 use super::locks::{holders, mode};
 use super::reply::Reply;
 use super::{Store, keys, scripts};
-use crate::domain::failure::Failure;
-use crate::domain::lock::{HolderInfo, LockMode, WaiterInfo};
-use crate::domain::name::LockId;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lock::{HolderInfo, LockMode, WaiterInfo};
+use claimlock_domain::name::LockId;
 use std::time::Instant;
 
 pub(super) const WAITERS_SHOWN: u32 = 100;
@@ -37,7 +37,7 @@ impl Store {
     }
 }
 
-/// A ticket is the time of joining the queue, so the waiters of released servers have ages too.
+/// A ticket is the time of joining the queue, and so gives the waiter's age.
 pub(super) fn waiters(mut reply: Reply) -> Result<Vec<WaiterInfo>, Failure> {
     let (mut fields, mut waiters) = (reply.fields().nested()?, Vec::new());
     while !fields.is_empty() {

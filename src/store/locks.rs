@@ -5,15 +5,15 @@ use super::reply::{Fields, Reply, internal_error};
 use super::topology::node::Node;
 use super::{Store, keys, lock_traces, scripts};
 use crate::admission::Admission;
-use crate::domain::failure::{Failure, InvalidValue};
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::lock::{
+use claimlock_common::trace;
+use claimlock_domain::failure::{Failure, InvalidValue};
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::lock::{
     AcquireLock, AcquireOutcome, Acquired, ForceReleaseLock, ForceReleased, Held, HolderInfo,
     LockInfo, LockMode, ReleaseLock, ReleaseOutcome, RenewLock,
 };
-use crate::domain::name::LockId;
-use crate::domain::token::{LockToken, Nonce};
-use crate::trace;
+use claimlock_domain::name::LockId;
+use claimlock_domain::token::{LockToken, Nonce};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ const HOLDERS_SHOWN: usize = 1000;
 
 /// What to do if the lock cannot be acquired immediately.
 #[derive(Clone, Copy, Debug)]
-pub enum QueuePolicy {
+pub(crate) enum QueuePolicy {
     /// Return without queueing. Another request with the same token keeps its queue position.
     None,
     /// Join the FIFO queue, reusing the previous ticket, if any.
@@ -50,7 +50,7 @@ impl QueuePolicy {
 
 /// The result of one attempt to acquire a lock.
 #[derive(Clone, Debug)]
-pub enum Attempt {
+pub(crate) enum Attempt {
     /// The request has a final outcome.
     Ended(AcquireOutcome),
     /// The request is queued.
@@ -59,7 +59,7 @@ pub enum Attempt {
 
 /// A position in a lock's FIFO queue.
 #[derive(Clone, Debug)]
-pub struct QueuePosition {
+pub(crate) struct QueuePosition {
     /// The sort key in the queue.
     pub ticket: i64,
     /// The lock state that prevented the acquisition.
@@ -70,7 +70,7 @@ pub struct QueuePosition {
 
 /// A queued request, as listed in its instance's heartbeat.
 #[derive(Clone, Debug)]
-pub struct Waiter {
+pub(crate) struct Waiter {
     /// Identifies the acquisition.
     pub token: LockToken,
     /// Identifies the request.
@@ -85,7 +85,7 @@ pub struct Waiter {
 
 /// The reply to a queue heartbeat: the local waiters that need to act.
 #[derive(Clone, Debug)]
-pub struct QueueUpdate {
+pub(crate) struct QueueUpdate {
     /// The head of the queue and its retry delay, if it waits on this instance.
     pub first: Option<(LockToken, Duration)>,
     /// Zero-based indexes of waiters superseded by a later request with the same token.
@@ -96,7 +96,7 @@ pub struct QueueUpdate {
 
 impl Store {
     /// Tries to acquire a lock. `nonce` identifies the request for [`Store::undo_lock`].
-    pub async fn acquire_lock(
+    pub(crate) async fn acquire_lock(
         &self,
         request: &AcquireLock,
         nonce: &Nonce,
@@ -212,7 +212,7 @@ impl Store {
     }
 
     /// Sends a heartbeat that keeps this instance's waiters in the lock's queue.
-    pub async fn keep_waiting(
+    pub(crate) async fn keep_waiting(
         &self,
         id: &LockId,
         waiters: &[Waiter],
@@ -252,7 +252,7 @@ impl Store {
 
     /// Rolls back the queue entry or grant created by the request `nonce`, unless a client has
     /// received the grant.
-    pub async fn undo_lock(
+    pub(crate) async fn undo_lock(
         &self,
         id: &LockId,
         token: &LockToken,
@@ -275,7 +275,7 @@ impl Store {
     }
 
     /// Renews a lock's lease. `stream_request` is set for renewals from a keep-alive stream.
-    pub async fn renew_lock(
+    pub(crate) async fn renew_lock(
         &self,
         renewal: &RenewLock,
         stream_request: Option<StreamRequest>,
@@ -297,7 +297,7 @@ impl Store {
     }
 
     /// Releases a lock that is held with this token.
-    pub async fn release_lock(
+    pub(crate) async fn release_lock(
         &self,
         release: &ReleaseLock,
         deadline: Instant,
@@ -328,7 +328,7 @@ impl Store {
     }
 
     /// Returns a lock's details, or `None` if it is free.
-    pub async fn get_lock(
+    pub(crate) async fn get_lock(
         &self,
         id: &LockId,
         deadline: Instant,
@@ -368,7 +368,7 @@ impl Store {
     }
 
     /// Force-releases a lock, a few hundred holders per script call.
-    pub async fn force_release_lock(
+    pub(crate) async fn force_release_lock(
         &self,
         request: &ForceReleaseLock,
         deadline: Instant,

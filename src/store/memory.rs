@@ -4,9 +4,9 @@
 use super::WATCH_LOG_TARGET;
 use super::commands::{self, info_field, query_each};
 use super::connector::MultiplexedConnection;
-use crate::log_throttle::LogThrottle;
-use crate::log_throttle::health::Health;
 use crate::metrics::{MemorySample, Metrics};
+use claimlock_common::log_throttle::LogThrottle;
+use claimlock_common::log_throttle::health::Health;
 use redis::RedisResult;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};

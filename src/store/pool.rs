@@ -32,7 +32,7 @@ const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
 /// the batch in flight while other connections are idle.
 const SHARED_CHECKOUT: Duration = Duration::from_millis(2);
 
-pub(super) fn connect_timeout(settings: &StoreSettings) -> Duration {
+pub(crate) fn connect_timeout(settings: &StoreSettings) -> Duration {
     CONNECT_TIMEOUT.max(settings.timeout / 2)
 }
 
@@ -148,7 +148,7 @@ impl Pool {
             .build_unchecked(Manager {
                 dialer,
                 acks,
-                max_batch_size: settings.calls_at_once,
+                max_batch_size: settings.batch_size,
                 connect_timeout: connect_timeout(settings),
             });
         Self {

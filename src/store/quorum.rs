@@ -12,8 +12,8 @@ mod vote;
 
 use super::{BadUrl, ConnectOptions, LeaseStatus, Store, WakeUp};
 use crate::admission::Admission;
-use crate::domain::failure::Tier;
-use crate::domain::lease::{LeaseName, LossReason};
+use claimlock_domain::failure::Tier;
+use claimlock_domain::lease::{LeaseName, LossReason};
 use member::Member;
 pub(crate) use member::{MemberState, member_name};
 use std::ops::Deref;

@@ -18,14 +18,14 @@ const TIMEOUT_DIVISOR: u32 = 4;
 
 /// The required replica acknowledgements.
 #[derive(Clone, Copy)]
-pub(super) struct Acks {
+pub(crate) struct Acks {
     replicas: u8,
     timeout: Duration,
 }
 
 impl Acks {
     /// Returns `None` if no acknowledgement is required.
-    pub(super) fn new(replicas: u8, store_timeout: Duration) -> Option<Self> {
+    pub(crate) fn new(replicas: u8, store_timeout: Duration) -> Option<Self> {
         let timeout = store_timeout / TIMEOUT_DIVISOR;
         (replicas > 0).then_some(Self { replicas, timeout })
     }
@@ -56,7 +56,7 @@ impl Acks {
     }
 
     /// Confirms everything that the connection has seen so far, in a round trip of its own.
-    pub(super) async fn confirm(
+    pub(crate) async fn confirm(
         self,
         connection: &mut MultiplexedConnection,
         key: &str,

@@ -1,6 +1,6 @@
 //! Decodes script replies of the form `{now, kind, ...}`.
 
-use crate::domain::failure::{Cause, Failure};
+use claimlock_domain::failure::{Cause, Failure};
 use redis::Value;
 use std::time::Duration;
 

@@ -3,11 +3,11 @@
 use super::retry::until;
 use super::topology::cursor::Cursor;
 use super::{Store, keys, unavailable};
-use crate::domain::claim::{ClaimInfo, ListClaims};
-use crate::domain::failure::Failure;
-use crate::domain::lock::{ListLocks, LockInfo};
-use crate::domain::name::{ClaimId, LockId};
-use crate::domain::page::{Page, Position};
+use claimlock_domain::claim::{ClaimInfo, ListClaims};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lock::{ListLocks, LockInfo};
+use claimlock_domain::name::{ClaimId, LockId};
+use claimlock_domain::page::{Page, Position};
 use futures_util::future::try_join_all;
 use std::collections::HashSet;
 use std::time::Instant;
@@ -22,7 +22,7 @@ const HOLDERS_LISTED: usize = 10;
 
 impl Store {
     /// A page of claims.
-    pub async fn list_claims(
+    pub(crate) async fn list_claims(
         &self,
         list: &ListClaims,
         deadline: Instant,
@@ -40,7 +40,7 @@ impl Store {
     }
 
     /// A page of held locks, with a few holders each.
-    pub async fn list_locks(
+    pub(crate) async fn list_locks(
         &self,
         list: &ListLocks,
         deadline: Instant,

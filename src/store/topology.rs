@@ -7,22 +7,22 @@
 //! it refreshes its slot map, which includes waiting for unresponsive nodes. Its `SentinelClient`
 //! ignores configuration epochs, so it can return a deposed primary.
 
-pub(super) mod cluster;
+pub(crate) mod cluster;
 pub(super) mod cursor;
 pub(super) mod dialer;
 pub(super) mod node;
-pub(super) mod sentinel;
+pub(crate) mod sentinel;
 pub(super) mod server;
 pub(super) mod signals;
-pub(super) mod slots;
+pub(crate) mod slots;
 
 use super::connector::Connector;
 use super::marker::Markers;
 use super::pool::Connection;
 use super::{StoreSettings, WATCH_LOG_TARGET, keys};
-use crate::endpoint::redis::Discovery;
-use crate::log_throttle::health::HealthLog;
 use crate::metrics::Metrics;
+use crate::redis_endpoint::Discovery;
+use claimlock_common::log_throttle::health::HealthLog;
 use node::Node;
 use redis::ConnectionAddr;
 use server::{Server, ServerId};
@@ -85,7 +85,7 @@ impl Layout {
     }
 }
 
-pub(super) struct Topology {
+pub(crate) struct Topology {
     pub(super) connector: Connector,
     settings: StoreSettings,
     layout: watch::Sender<Arc<Layout>>,
@@ -202,7 +202,7 @@ impl Topology {
     }
 
     /// Like `reference_server`, but waits for the first connection.
-    pub(super) async fn wait_for_server(&self, deadline: Instant) -> Option<Arc<Server>> {
+    pub(crate) async fn wait_for_server(&self, deadline: Instant) -> Option<Arc<Server>> {
         let mut servers = self.signals.newest_server.subscribe();
         drop(tokio::time::timeout_at(deadline.into(), servers.wait_for(Option::is_some)).await);
         self.reference_server()

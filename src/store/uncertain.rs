@@ -1,8 +1,8 @@
 //! The index of open claims: MARK_UNCERTAIN grants that are in flight or uncertain.
 //!
 //! The claim scripts update it atomically. A script on a cluster or behind a sharding proxy can use
-//! only one slot, so there every slot has its own index. Older servers do not update it; a slow scan
-//! adds their claims. No decision about a grant depends on the index.
+//! only one slot, so there every slot has its own index. A slow scan adds the claims that predate
+//! the index, or whose script failed to add them. No decision about a grant depends on the index.
 
 use super::commands::query_all;
 use super::keys::{self, Keys};
@@ -12,10 +12,10 @@ use super::sharding::Sharding;
 use super::topology::cursor::Cursor;
 use super::topology::slots;
 use super::{Store, scripts, unavailable};
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
-use crate::domain::page::Position;
-use crate::domain::uncertain::{IndexEntry, IndexPage, IndexPosition, OnExpiry};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::page::Position;
+use claimlock_domain::uncertain::{IndexEntry, IndexPage, IndexPosition, OnExpiry};
 use futures_util::future::{join_all, try_join_all};
 use redis::{Cmd, FromRedisValue, Value};
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ const COMMANDS_PER_STEP: usize = 40;
 /// The commands that coordinate a step, and the additional ones for an open claim.
 const STEP_COMMANDS: usize = 8;
 const OPEN_CLAIM_COMMANDS: usize = 3;
-/// The second scan is due early, to find what older servers granted during a rolling upgrade.
+/// The second scan is due early, to find unindexed claims that the first one had already passed.
 const SECOND_SCAN_DUE: Duration = Duration::from_secs(3600);
 const LATER_SCAN_DUE: Duration = Duration::from_secs(24 * 3600);
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ impl Store {
     /// Must agree with the batcher, which passes the index to the scripts.
     pub(super) fn has_slot_indexes(&self) -> bool {
         self.topology.layout().is_cluster
-            || self.settings.calls_at_once == 1
+            || self.settings.batch_size == 1
             || self.is_proxied_by_slot()
     }
 
@@ -370,11 +370,7 @@ impl Store {
 
     /// Derived from the index's name, so that data which moves to another topology is scanned again.
     /// A plain URL can lead to a cluster, which is known only after connecting.
-    pub(super) async fn scan_key(
-        &self,
-        suffix: &str,
-        deadline: Instant,
-    ) -> Result<String, Failure> {
+    async fn scan_key(&self, suffix: &str, deadline: Instant) -> Result<String, Failure> {
         let server = self.topology.wait_for_server(deadline).await;
         server.ok_or_else(|| unavailable("timed out waiting for a connection"))?;
         Ok([self.index_key(0).tag(), suffix].concat())

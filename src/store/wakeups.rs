@@ -7,9 +7,9 @@ use super::commands::{self, timeout_error};
 use super::topology::Layout;
 use super::topology::node::Node;
 use super::{Store, keys};
-use crate::domain::lease::{LeaseName, LossReason};
-use crate::domain::name::{ClaimId, LockId};
-use crate::domain::token::{ClaimToken, LockToken};
+use claimlock_domain::lease::{LeaseName, LossReason};
+use claimlock_domain::name::{ClaimId, LockId};
+use claimlock_domain::token::{ClaimToken, LockToken};
 use futures_util::StreamExt as _;
 use redis::aio::PubSub;
 use redis::{Msg, RedisError};
@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// A notification for this instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WakeUp {
+pub(crate) enum WakeUp {
     /// The subscription was established or restored. Earlier notifications may have been lost.
     Listening,
     /// A local waiter reached the head of a lock's queue and should retry.
@@ -66,7 +66,10 @@ const TEST_MESSAGE: &[u8] = b"subscribed";
 
 impl Store {
     /// Calls `handle`, which must not block, for every wake-up until the returned task is dropped.
-    pub fn listen(&self, handle: impl Fn(WakeUp) + Send + Sync + 'static) -> AbortOnDropHandle<()> {
+    pub(crate) fn listen(
+        &self,
+        handle: impl Fn(WakeUp) + Send + Sync + 'static,
+    ) -> AbortOnDropHandle<()> {
         let store = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             let mut resubscribe = store.topology.signals.resubscribe.subscribe();
@@ -207,7 +210,7 @@ fn lease(key: &str, token: &str) -> Option<LeaseName> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::name::{IdempotencyKey, Resource, Scope, Tenant};
+    use claimlock_domain::name::{IdempotencyKey, Resource, Scope, Tenant};
 
     fn nightly() -> LockId {
         LockId {

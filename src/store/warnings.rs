@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const OLDEST_VERSION: u32 = 7;
 
 /// Whether a `redis` or `valkey` version is supported, or `None` if it cannot be parsed.
-pub fn is_new_enough(product: &str, version: &str) -> Option<bool> {
+pub(crate) fn is_new_enough(product: &str, version: &str) -> Option<bool> {
     let major: u32 = version.split('.').next()?.parse().ok()?;
     // Valkey's first release was 7.2.
     Some(product == "valkey" || major >= OLDEST_VERSION)

@@ -1,7 +1,7 @@
 # Every stored state: `write` creates it with one version of the server, and `read` checks it with another.
 #
 # A step is [RPC, holder, request, expected response]. The entry's name is the key or resource, and the holder selects the
-# token. Patterns are those of clients/conformance/README.md. After changing a `write`, run `make compat-fixtures`.
+# token. Patterns are those of clients/conformance/README.md. A recorded `write` cannot change: add a state to a new group.
 
 claims:
   in flight:
@@ -169,6 +169,40 @@ shared locks:
       - *release
       - [AcquireLock, c, *shared, *acquired]
 
+# These groups are only for format version 1, which rounded long numbers and had no index of open claims.
+v1 fingerprints:
+  long fraction:
+    write:
+      - [Claim, a, &fraction {lease: 3600s, jsonBody: {$bytes: '{"n":1.000000000000000001}'}}, *granted]
+    read:
+      # The control: only a fingerprint of the rounded number matches this one.
+      - [Claim, b, {jsonBody: {$bytes: '{"n":1}'}}, {inFlight: {}}]
+      - [Claim, b, *fraction, {inFlight: {}}]
+      - [Claim, a, *fraction, {claimed: {alreadyHeld: true}}]
+      - *complete
+      - [Claim, b, *fraction, *replay]
+      - [Claim, b, {jsonBody: {$bytes: '{"n":2.000000000000000001}'}}, {mismatch: {}}]
+  long integer:
+    write:
+      - [Claim, a, &integer {jsonBody: {$bytes: '{"n": 1234567890123456789, "a": 1.0}'}}, *granted]
+      - *complete
+    read:
+      - [Claim, b, *integer, *replay]
+      - [Claim, b, {jsonBody: {$bytes: '{"n": 1234567890123456788, "a": 1.0}'}}, {mismatch: {}}]
+
+v1 open claims:
+  unindexed:
+    write:
+      - &lapsing [Claim, a, {lease: 0.001s, onLeaseOver: LEASE_OVER_POLICY_MARK_UNCERTAIN}, *granted]
+    read:
+      - [ListUncertainClaims, "", {}, {claims: [{claim: {key: unindexed}, etag: {$save: etag}}]}]
+      - [ResolveInspectedClaim, "", {etag: "${etag}", reason: test, forget: {}}, {resolved: true}]
+      - *fresh
+  unindexed and completed late:
+    write: [*lapsing, [Claim, b, {wait: 5s}, {uncertain: {}}], *complete]
+    read:
+      - [Claim, b, {}, *replay]
+
 # These groups need format version 3. Their fixtures are recorded with --compress-responses and --ledger-cache-ttl.
 v3 claims:
   compressed:
@@ -219,3 +253,15 @@ v4 quorum locks:
   renewed:
     write: [*acquire, &renew [RenewLock, a, {}, {renewed: {fencingToken: "${fence}"}}]]
     read: [*renew, *release, *next]
+
+# This group needs format version 7.
+v7 locks:
+  traced:
+    traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01
+    write: [*acquire]
+    read:
+      - &traced [GetLock, "", {}, {lock: {holders: [{holder: pod-a, traceId: 0af7651916cd43dd8448eb211c80319c}]}}]
+      - *renew
+      - *traced
+      - *release
+      - *next

@@ -1,8 +1,11 @@
 //! Compatibility with the data of earlier releases, through the states in `tests/compat/states.yaml`.
 
 mod compression;
+mod embedded;
 mod failover;
 mod fixtures;
+mod record;
+mod snapshot;
 mod upgrade;
 
 use crate::support::eventually;
@@ -17,7 +20,7 @@ use claimlock_conformance::calls::values::{Kind, Variables, fill, match_value};
 use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -32,56 +35,40 @@ type Step = (String, String, Value, Value);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct State {
+    /// Sent with the calls of `write`.
+    traceparent: Option<String>,
     write: Vec<Step>,
     read: Vec<Step>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
-struct Release {
-    format: u8,
-    commit: &'static str,
+/// A release, by its format version.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+struct Release(u8);
+
+const V1: Release = Release(1);
+const V2: Release = Release(2);
+const V3: Release = Release(3);
+const V4: Release = Release(4);
+const V5: Release = Release(5);
+const V6: Release = Release(6);
+const V7: Release = Release(7);
+/// The release that `RELEASE` in `mk/compat.mk` names.
+const LATEST: Release = V7;
+
+/// A file that `make` has built from the latest release.
+fn released(file: &str) -> String {
+    let directory = std::env::var_os("RELEASED").expect("RELEASED is set by make");
+    format!("{}/{file}", directory.display())
 }
 
-const V1: Release = Release {
-    format: 1,
-    commit: "00f1899",
-};
-const V2: Release = Release {
-    format: 2,
-    commit: "8162bfa",
-};
-const V3: Release = Release {
-    format: 3,
-    commit: "fe242b28",
-};
-const V4: Release = Release {
-    format: 4,
-    commit: "01565665",
-};
-const V5: Release = Release {
-    format: 5,
-    commit: "7cf57a88",
-};
-const V6: Release = Release {
-    format: 6,
-    commit: "cdc01e61",
-};
-
 impl Release {
-    /// The releases that `make` has built.
-    fn selected() -> Vec<Self> {
-        let commits = std::env::var_os("RELEASES").expect("RELEASES is set by make");
-        let find = |commit| {
-            [V1, V2, V3, V4, V5, V6]
-                .into_iter()
-                .find(|release| release.commit == commit)
-        };
-        let commits = commits.to_str().unwrap().split(' ');
-        commits.map(|commit| find(commit).expect(commit)).collect()
-    }
-
-    fn binary(self) -> String {
-        format!("{ROOT}/target/released/{}/claimlock", self.commit)
+    /// The variant without encryption.
+    fn plain(self, backend: Backend) -> Variant {
+        Variant {
+            release: self,
+            backend,
+            encrypted: false,
+        }
     }
 
     fn variants(self, backends: &[Backend]) -> impl Iterator<Item = Variant> {
@@ -105,6 +92,7 @@ enum Backend {
 }
 
 const BACKENDS: &[Backend] = &[Backend::Redis, Backend::Ledger, Backend::Quorum];
+const WITHOUT_QUORUM: &[Backend] = &[Backend::Redis, Backend::Ledger];
 
 #[derive(Clone, Copy, Debug)]
 struct Variant {
@@ -114,27 +102,18 @@ struct Variant {
 }
 
 impl Variant {
-    /// The groups of states in the fixtures. From version 3, they have only what earlier versions lack.
-    fn recorded_groups(self) -> &'static [&'static str] {
-        match (self.release, self.backend) {
-            (V4 | V5 | V6, Backend::Quorum) => &["v4 quorum locks"],
-            (V4 | V5 | V6, _) => &["v4 claims"],
-            (V3, Backend::Quorum) => &["v3 quorum locks"],
-            (V3, _) => &["v3 claims"],
-            (_, Backend::Quorum) => &["locks"],
-            _ => ALL,
-        }
-    }
-
-    /// Every group of states that the release supports.
+    /// The groups of states in the release's fixtures. Those of versions 3 to 6 have only what earlier ones lack.
     fn groups(self) -> Vec<&'static str> {
-        let release = match self.release {
-            // Versions 5 and 6 added no state of a claim or lock.
-            V4 | V5 | V6 => V3,
-            V3 => V2,
-            _ => return self.recorded_groups().to_vec(),
-        };
-        [&Self { release, ..self }.groups(), self.recorded_groups()].concat()
+        match (self.release, self.backend) {
+            (V1 | V2, Backend::Quorum) => vec!["locks"],
+            (V1 | V2, _) => ALL.to_vec(),
+            (V3, Backend::Quorum) => vec!["v3 quorum locks"],
+            (V3, _) => vec!["v3 claims"],
+            (V4 | V5 | V6, Backend::Quorum) => vec!["v4 quorum locks"],
+            (V4 | V5 | V6, _) => vec!["v4 claims"],
+            (_, Backend::Quorum) => vec!["locks", "v3 quorum locks", "v4 quorum locks"],
+            _ => [ALL, &["v3 claims", "v4 claims", "v7 locks"]].concat(),
+        }
     }
 }
 
@@ -233,7 +212,10 @@ async fn write(server: &Program, groups: &[&str]) -> Saved {
     let mut saved = Saved::new();
     for (name, state) in states(groups) {
         let variables = saved.entry(name.clone()).or_default();
-        run(server, &name, &state.write, variables).await;
+        let traceparent = state.traceparent.map(|it| ("traceparent".to_owned(), it));
+        let client =
+            client(server).with_trace_context(move || HashMap::from_iter(traceparent.clone()));
+        run(&client, &name, &state.write, variables).await;
     }
     // Lets the short leases and retentions expire.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
@@ -242,12 +224,17 @@ async fn write(server: &Program, groups: &[&str]) -> Saved {
 
 async fn read(server: &Program, groups: &[&str], saved: &Saved) {
     for (name, state) in states(groups) {
-        run(server, &name, &state.read, &mut saved[&name].clone()).await;
+        run(
+            &client(server),
+            &name,
+            &state.read,
+            &mut saved[&name].clone(),
+        )
+        .await;
     }
 }
 
-async fn run(server: &Program, name: &str, steps: &[Step], variables: &mut Variables) {
-    let client = client(server);
+async fn run(client: &Client, name: &str, steps: &[Step], variables: &mut Variables) {
     for (rpc, holder, request, expected) in steps {
         let (name_field, token_field) = if rpc.contains("Lock") {
             ("resource", "lockToken")
@@ -261,7 +248,7 @@ async fn run(server: &Program, name: &str, steps: &[Step], variables: &mut Varia
         if !holder.is_empty() {
             request[token_field] = json!(token(holder));
         }
-        let response = by_name::call(&client, rpc, &request).await;
+        let response = by_name::call(client, rpc, &request).await;
         let response = response.unwrap_or_else(|error| panic!("{name}: {rpc}: {error:?}"));
         if let Err(error) = match_value(expected, Some(&response), Kind::Message, variables) {
             panic!("{name}: {rpc} {request} returned {response}: {error}");

@@ -11,8 +11,8 @@ use crate::support::outcome::{Request, micros};
 use crate::support::pipeline::{Pipeline, Pipelined};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, Stores};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::LockHolder;
+use claimlock::testing::Config;
+use claimlock_client::proto::LockHolder;
 use futures_util::future::join_all;
 use prost_types::Timestamp;
 use rand::rngs::SmallRng;
@@ -183,7 +183,7 @@ fn seeded() -> SmallRng {
 
 /// Runs for this many ticks, and then until each of these kinds of outcome has occurred.
 async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
-    let settings = Settings {
+    let settings = Config {
         memory: std_duration(SPENT_TOKEN_RETENTION),
         max_retention: std_duration(MAX_RETENTION),
         ..patient()

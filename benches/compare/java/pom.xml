@@ -5,7 +5,7 @@
   <parent>
     <groupId>io.claimlock</groupId>
     <artifactId>claimlock-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
     <relativePath>../../../clients/java</relativePath>
   </parent>
 

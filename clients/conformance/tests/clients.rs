@@ -3,27 +3,6 @@
 //! Each file of tests or conformance cases is one test here, except that the HTTP files that can share an order service
 //! form the test `shared`. `make all-clients` builds what they run.
 
-#[rustfmt::skip]
-#[allow(deprecated, clippy::all, reason = "the program is never edited")]
-#[path = "../../../tests/compat/v1/rust_v1.rs"]
-mod rust_v1;
-#[rustfmt::skip]
-#[allow(deprecated, clippy::all, reason = "the program is never edited")]
-#[path = "../../../tests/compat/v3/rust_v3.rs"]
-mod rust_v3;
-#[rustfmt::skip]
-#[allow(deprecated, clippy::all, reason = "the program is never edited")]
-#[path = "../../../tests/compat/v4/rust_v4.rs"]
-mod rust_v4;
-#[rustfmt::skip]
-#[allow(deprecated, clippy::all, reason = "the program is never edited")]
-#[path = "../../../tests/compat/v5/rust_v5.rs"]
-mod rust_v5;
-#[rustfmt::skip]
-#[allow(deprecated, clippy::all, reason = "the program is never edited")]
-#[path = "../../../tests/compat/v6/rust_v6.rs"]
-mod rust_v6;
-
 #[path = "clients/election.rs"]
 mod election;
 #[path = "clients/languages.rs"]
@@ -41,7 +20,7 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const COMPAT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/compat");
@@ -113,7 +92,7 @@ fn main() -> ExitCode {
         checkout(),
         python(),
         typescript(),
-        released_programs(),
+        released_keys(),
     ];
     libtest_mimic::run(
         &Arguments::from_args(),
@@ -261,6 +240,7 @@ fn checkout() -> Vec<Trial> {
             "resumable",
             "resumer",
             "resend",
+            "older_schemas",
             "database_faults",
             "released_rows",
         ];
@@ -313,96 +293,32 @@ fn typescript() -> Vec<Trial> {
         .collect()
 }
 
-fn released_programs() -> Vec<Trial> {
-    // On standard input, a program resolves its imports from the client's directory.
-    let script = |mut interpreter: Command, file: &str, server: &Server| {
-        let program = File::open(format!("{COMPAT}/v1/{file}"))?;
-        run(interpreter
-            .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc()))
-            .stdin(program))
-    };
-    let mut tests = vec![
-        with_server("compat::rust_v1", async |server| {
-            rust_v1::run(&format!("http://{}", server.grpc())).await;
-            Ok(())
-        }),
-        with_server("compat::rust_v3", async |server| {
-            rust_v3::run(&format!("http://{}", server.grpc())).await;
-            Ok(())
-        }),
-        with_server("compat::rust_v4_to_v6", rust_steps),
-        with_server("compat::python_v1", async move |server| {
-            script(command(PYTHON, "python"), "python_v1.py", server)
-        }),
-        with_server("compat::typescript_v1", async move |server| {
-            let mut node = command("node", "typescript");
-            node.arg("--input-type=module");
-            script(node, "typescript_v1.mjs", server)
-        }),
-    ];
-    let names = ["go", "java", "python", "typescript", "gateway"].into_iter();
-    let programs = names.flat_map(|name| [(name, "2"), (name, "3")]);
-    // tests/system/effects/test_released_rows.py runs the other programs of v4/ and later.
-    let others = [("operator", "3"), ("gateway", "4"), ("operator", "4")];
-    for (name, version) in programs.chain(others) {
-        tests.push(with_server(
-            &format!("compat::{name}_v{version}"),
-            async move |server| {
-                restore_client_keys(server, version)?;
+/// The programs in `tests/compat/programs` replay the keys that the released clients stored.
+/// `tests/system/effects/test_released_rows.py` runs them on the application's rows.
+fn released_keys() -> Vec<Trial> {
+    // Each of the older fixtures has only the keys that its release added.
+    const FIXTURES: [(&str, &[&str]); 2] = [("v2_to_v4", &["v2", "v3", "v4"]), ("v7", &["v7"])];
+    let mut tests = Vec::new();
+    for name in ["go", "java", "python", "typescript", "gateway"] {
+        for (suffix, versions) in FIXTURES {
+            let test = async move |server: &Server| {
+                for version in versions {
+                    restore_client_keys(server, version)?;
+                }
                 run(command(&format!("{COMPAT}/run.sh"), ".")
-                    .args([version, name, "."])
+                    .args([name, "keys", "."])
                     .env_remove("RECORD")
                     .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc())))
-            },
-        ));
+            };
+            tests.push(with_server(&format!("compat::{name}_{suffix}"), test));
+        }
     }
     tests
 }
 
-/// Runs `rust_v4` to `rust_v6` on their release's application schema, and again after each upgrade.
-async fn rust_steps(server: &Server) -> Result<(), Failed> {
-    let mut postgres = command(
-        &format!("{CLIENTS}/../tests/system/effects/postgres.sh"),
-        ".",
-    )
-    .stdin(Stdio::piped())
-    .stdout(Stdio::piped())
-    .spawn()?;
-    let mut url = String::new();
-    BufReader::new(postgres.stdout.as_mut().unwrap()).read_line(&mut url)?;
-    let (mut db, connection) = tokio_postgres::connect(url.trim(), tokio_postgres::NoTls).await?;
-    tokio::spawn(connection);
-    // The script has applied today's schema.
-    db.batch_execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-        .await?;
-    let endpoint = format!("http://{}", server.grpc());
-    let released = |version| fs::read(format!("{COMPAT}/{version}/schema.sql"));
-    let current = Command::new(sibling_binary("claimlock")?)
-        .arg("schema")
-        .output()?;
-    for (name, schema, schema_version) in [
-        ("v4", released("v4")?, 1),
-        ("v5", released("v5")?, 2),
-        ("v6", released("v6")?, 3),
-        ("current", current.stdout, u8::MAX),
-    ] {
-        db.batch_execute(&String::from_utf8(schema)?).await?;
-        rust_v4::run(&endpoint, &mut db, name).await;
-        if schema_version >= 2 {
-            rust_v5::run(&endpoint, url.trim(), &format!("function on {name}")).await;
-        }
-        if schema_version >= 3 {
-            rust_v6::run(&endpoint, url.trim(), &format!("resend on {name}")).await;
-        }
-    }
-    // This closes its standard input, which stops it.
-    postgres.wait()?;
-    Ok(())
-}
-
 /// Loads the keys that the released clients stored into the server's embedded Redis.
 fn restore_client_keys(server: &Server, version: &str) -> Result<(), Failed> {
-    let file = File::open(format!("{COMPAT}/v{version}/fixtures/clients.json.gz"))?;
+    let file = File::open(format!("{COMPAT}/{version}/fixtures/clients.json.gz"))?;
     let keys: BTreeMap<String, (String, i64)> = serde_json::from_reader(GzDecoder::new(file))?;
     let mut redis = UnixStream::connect(server.data().join("redis.sock"))?;
     for (key, (dump, _)) in keys {

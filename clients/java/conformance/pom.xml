@@ -4,7 +4,7 @@
   <parent>
     <groupId>io.claimlock</groupId>
     <artifactId>claimlock-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
 
   <artifactId>claimlock-conformance</artifactId>

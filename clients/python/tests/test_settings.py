@@ -60,11 +60,23 @@ def test_credential_file_rotation(tmp_path: Path) -> None:
     assert credential.metadata == _bearer("third")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_credential_file_with_bom(tmp_path: Path, encoding: str) -> None:
+def test_credential_file_with_bom(tmp_path: Path) -> None:
     path = tmp_path / "credential"
-    path.write_bytes("\ufefftoken\r\n\r\n".encode(encoding))
+    path.write_bytes("\ufefftoken\r\n\r\n".encode())
     assert ChannelConfig(Settings(credential_file=str(path))).credential.metadata == _bearer("token")
+
+
+@pytest.mark.parametrize("setting", ["credential_file", "ca_file"])
+@pytest.mark.parametrize(
+    ("saved", "cause"),
+    [("token".encode("utf-16"), "not UTF-8"), (b"caf\xe9", "not UTF-8"), ("a\n\ufeffb".encode(), "byte order mark")],
+)
+def test_undecodable_file(tmp_path: Path, setting: str, saved: bytes, cause: str) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(saved)
+    files: dict[str, Any] = {setting: str(path)}
+    with pytest.raises(BadSettings, match=f"{setting} .*{cause}"):
+        ChannelConfig(Settings(endpoint="https://localhost:1", **files))
 
 
 def _bearer(credential: str) -> tuple[tuple[str, str], ...]:

@@ -502,5 +502,5 @@ def test_refusals(claimlock_client, db, name):
                 call(db)
         claim._claim._identity, lock._lock._tenant = b"", ""
         for call in calls:
-            with pytest.raises(UsageError, match=r"0\.4\.0"), db.transaction():
+            with pytest.raises(UsageError, match=r"the server sent no (identity|tenant)"), db.transaction():
                 call(db)

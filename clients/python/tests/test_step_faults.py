@@ -7,7 +7,7 @@ import re
 import signal
 import threading
 import time
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -392,24 +392,6 @@ async def test_unfinished_withdrawal(shop, claimlock_service, postgres, db, afte
         else:
             assert db.execute(logged_statement(caplog)).fetchone() == (True,)
             db.commit()
-
-
-@pytest.mark.parametrize("kind", ["async psycopg pool"])
-@pytest.mark.parametrize("function", ["intend", "confirm"])
-async def test_schema_1(shop, postgres, db, after, kind, function, caplog):
-    """The control: without claimlock_withdraw, only an intent whose reply has arrived can be marked."""
-    db.execute(f"CREATE DATABASE old_{function}")
-    url = f"{postgres.rpartition('/')[0]}/old_{function}"
-    with psycopg.connect(url, autocommit=True) as old:
-        old.execute((Path(__file__).parents[3] / "tests/compat/v4/schema.sql").read_text())
-    after[function] = cut
-    async with opened(kind, url) as (pool, *_):
-        with pytest.raises(psycopg.OperationalError):
-            await shop.charge(pool)
-        with suppress(CallPending):
-            await shop.charge(pool)
-    assert shop.run.call_count == (function == "confirm")
-    assert ("claimlock schema" in caplog.text) == (function == "intend")
 
 
 @pytest.mark.parametrize("kind", POOLS)

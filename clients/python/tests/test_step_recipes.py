@@ -28,7 +28,7 @@ BLOCKS = {
     section.partition("\n")[0]: re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     for section in re.split(r"\n###? ", (Path(__file__).parents[1] / "docs/steps.md").read_text())
 }
-UPGRADE_NOTES = Path(__file__).parents[3] / "docs/operations/upgrading.md"
+UPGRADE_NOTES = Path(__file__).parents[3] / "CHANGELOG.md"
 PROVIDER = Path(__file__).parents[3] / "tests/system/effects/recipe_provider.py"
 
 

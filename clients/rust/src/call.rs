@@ -3,13 +3,13 @@
 use crate::backoff::{RetrySchedule, attempt_deadline};
 use crate::credential::TRACE_HEADERS;
 use crate::failure::{Failure, FailureKind};
-use crate::internal::proto;
-use crate::internal::proto::admin_service_client::AdminServiceClient;
-use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
-use crate::internal::proto::data_loss_service_client::DataLossServiceClient;
-use crate::internal::proto::pipeline_request::Call;
-use crate::internal::proto::pipeline_response::Result as Outcome;
 use crate::limiter::{Limiter, Slot};
+use crate::proto;
+use crate::proto::admin_service_client::AdminServiceClient;
+use crate::proto::coordination_service_client::CoordinationServiceClient;
+use crate::proto::data_loss_service_client::DataLossServiceClient;
+use crate::proto::pipeline_request::Call;
+use crate::proto::pipeline_response::Result as Outcome;
 use crate::transport::{Channel, MAX_MESSAGE};
 use crate::{Client, time};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,9 +31,9 @@ pub struct Health {
     pub version: Option<String>,
 }
 
-/// The low-level RPC methods of a [`Client`], on the current messages.
+/// The implementation of a [`Client`]'s RPC methods, which can report whether a request was sent.
 #[derive(Clone, Copy, Debug)]
-pub struct Rpc<'a> {
+pub(crate) struct Rpc<'a> {
     pub(crate) client: &'a Client,
     /// Set before the first attempt, and after any wait for a slot.
     pub(crate) was_sent: Option<&'a AtomicBool>,
@@ -48,11 +48,24 @@ enum Purpose {
 
 /// Defines one method per RPC. An empty tenant in the request is replaced with the client's.
 macro_rules! calls {
-    ($($method:ident($request:ident) -> $response:ident at $service:ident $(or $call:ident)? $(+ $wait:ident)?;)+) => {
+    ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident at $service:ident $(or $call:ident)? $(+ $wait:ident)?;)+) => {
+        impl Client {
+            $(
+                $(#[$doc])*
+                ///
+                /// # Errors
+                ///
+                /// Fails if the request is rejected, or does not succeed before its deadline.
+                pub async fn $method(&self, request: proto::$request) -> Result<proto::$response, Failure> {
+                    self.rpc().$method(request).await
+                }
+            )+
+        }
+
         impl Rpc<'_> {
             $(
                 #[doc = concat!("Sends a `", stringify!($request), "`.")]
-                pub async fn $method(self, mut request: proto::$request) -> Result<proto::$response, Failure> {
+                pub(crate) async fn $method(self, mut request: proto::$request) -> Result<proto::$response, Failure> {
                     let client = self.client;
                     if request.tenant.is_empty() {
                         request.tenant.clone_from(&client.shared.tenant);
@@ -101,34 +114,52 @@ macro_rules! calls {
 }
 
 calls! {
+    /// Claims a key.
     claim(ClaimRequest) -> ClaimResponse at CoordinationServiceClient or Claim + wait;
+    /// Extends the lease on a claim.
     renew_claim(RenewClaimRequest) -> RenewClaimResponse at CoordinationServiceClient or RenewClaim;
+    /// Stores the result of the work.
     complete(CompleteRequest) -> CompleteResponse at CoordinationServiceClient or Complete;
+    /// Abandons a claim.
     abandon(AbandonRequest) -> AbandonResponse at CoordinationServiceClient or Abandon;
+    /// Acquires a lock.
     acquire_lock(AcquireLockRequest) -> AcquireLockResponse at CoordinationServiceClient or AcquireLock + wait;
+    /// Extends the lease on a lock.
     renew_lock(RenewLockRequest) -> RenewLockResponse at CoordinationServiceClient or RenewLock;
+    /// Releases a lock.
     release_lock(ReleaseLockRequest) -> ReleaseLockResponse at CoordinationServiceClient or ReleaseLock;
+    /// Returns a lock's exclusive holder, optionally waiting for it to change.
     watch_lock(WatchLockRequest) -> WatchLockResponse at CoordinationServiceClient + wait;
+    /// Inspects a claim (admin API).
     get_claim(GetClaimRequest) -> GetClaimResponse at AdminServiceClient;
+    /// Lists one page of claims (admin API).
     list_claims(ListClaimsRequest) -> ListClaimsResponse at AdminServiceClient;
+    /// Resolves a claim that has no active holder (admin API).
     resolve_claim(ResolveClaimRequest) -> ResolveClaimResponse at AdminServiceClient;
+    /// Returns a claim with its etag (admin API).
     inspect_claim(InspectClaimRequest) -> InspectClaimResponse at AdminServiceClient;
+    /// Lists one page of uncertain claims with their etags (admin API).
     list_uncertain_claims(ListUncertainClaimsRequest) -> ListUncertainClaimsResponse at AdminServiceClient;
+    /// Resolves or extends a claim if its etag still matches (admin API).
     resolve_inspected_claim(ResolveInspectedClaimRequest) -> ResolveInspectedClaimResponse at AdminServiceClient;
+    /// Inspects a lock (admin API).
     get_lock(GetLockRequest) -> GetLockResponse at AdminServiceClient;
+    /// Lists one page of locks (admin API).
     list_locks(ListLocksRequest) -> ListLocksResponse at AdminServiceClient;
+    /// Lists the first waiters of a lock (admin API).
     list_lock_waiters(ListLockWaitersRequest) -> ListLockWaitersResponse at AdminServiceClient;
+    /// Returns the roles of the client's credential (admin API).
     get_credential(GetCredentialRequest) -> GetCredentialResponse at AdminServiceClient;
+    /// Forcibly releases a lock (admin API).
     force_release_lock(ForceReleaseLockRequest) -> ForceReleaseLockResponse at AdminServiceClient;
+    /// Lists the recorded data losses (admin API).
     list_data_losses(ListDataLossesRequest) -> ListDataLossesResponse at DataLossServiceClient;
+    /// Acknowledges a recorded data loss (admin API).
     acknowledge_data_loss(AcknowledgeDataLossRequest) -> AcknowledgeDataLossResponse at DataLossServiceClient;
 }
 
 impl Client {
-    /// Not part of this crate's API; see [`crate::internal`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn rpc(&self) -> Rpc<'_> {
+    pub(crate) fn rpc(&self) -> Rpc<'_> {
         Rpc {
             client: self,
             was_sent: None,

@@ -8,12 +8,13 @@ pub use begin::Attempt;
 use crate::effects::EffectError;
 use crate::effects::progress::{Progress, Unresolved};
 use crate::failure::Failure;
-use crate::internal::proto::lease_ref::Kind;
-use crate::internal::{ids, proto};
+use crate::internal::ids;
 use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::DEFAULT_LEASE;
+use crate::proto;
+use crate::proto::lease_ref::Kind;
 #[cfg(doc)]
 use crate::request::Effect;
 use crate::{Client, time};
@@ -239,7 +240,7 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// Fails if the server is older than 0.4.0.
+    /// Fails if the server sent no identity for the claim.
     pub fn reference(&self, name: &str) -> Result<String, EffectError> {
         self.progress().mark_worked();
         self.derive_reference(name)
@@ -248,7 +249,8 @@ impl Claim {
     pub(crate) fn derive_reference(&self, name: &str) -> Result<String, EffectError> {
         let identity = self.granted.identity();
         if identity.is_empty() || self.granted.request_digest().is_empty() {
-            return Err(EffectError::old_server());
+            let message = "the server sent no identity for this claim";
+            return Err(EffectError::Usage(message.to_owned()));
         }
         Ok(ids::reference(identity, name))
     }

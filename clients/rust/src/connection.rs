@@ -1,13 +1,12 @@
 //! Raw connections without retries or deadlines, for benchmarks.
 
-use crate::call::Rpc;
-use crate::client::Shared;
+use crate::client::{Client, Shared};
 use crate::credential::RESUMABLE;
 use crate::failure::Failure;
-use crate::internal::proto;
-use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
-use crate::internal::proto::pipeline_request::Call;
-use crate::internal::proto::pipeline_response::Result as Outcome;
+use crate::proto;
+use crate::proto::coordination_service_client::CoordinationServiceClient;
+use crate::proto::pipeline_request::Call;
+use crate::proto::pipeline_response::Result as Outcome;
 use crate::time;
 use crate::transport::{Channel, MAX_MESSAGE};
 use std::sync::Arc;
@@ -31,14 +30,13 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-impl Rpc<'_> {
-    /// Opens a new [`Connection`] and verifies it with a health check.
+impl Connection {
+    /// Opens a connection with the client's settings, and verifies it with a health check.
     ///
     /// # Errors
     ///
     /// Fails if the server is unreachable.
-    pub async fn connect(self) -> Result<Connection, Failure> {
-        let client = self.client;
+    pub async fn open(client: &Client) -> Result<Self, Failure> {
         let channel = client.shared.channels.open();
         let deadline = time::later(Instant::now(), client.call_timeout);
         let mut health = HealthClient::new(channel.clone());
@@ -50,7 +48,7 @@ impl Rpc<'_> {
         let stub = CoordinationServiceClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE);
-        Ok(Connection {
+        Ok(Self {
             stub,
             shared: client.shared.clone(),
         })

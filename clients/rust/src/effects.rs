@@ -107,12 +107,6 @@ pub enum EffectError {
 }
 
 impl EffectError {
-    pub(crate) fn old_server() -> Self {
-        Self::Usage(
-            "once, call_once, reference and fence need server version 0.4.0 or newer".into(),
-        )
-    }
-
     pub(crate) fn is_pending(&self) -> bool {
         matches!(
             self,

@@ -3,11 +3,10 @@
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
 use crate::held_lock::HeldLock;
-use crate::internal::proto::{LockMode, WatchLockRequest};
-use crate::internal::{resource_name, transcode};
+use crate::internal::resource_name;
 use crate::lease_events::Loss;
 use crate::lock::{Acquisition, Lock};
-use crate::proto::LockHolder;
+use crate::proto::{LockHolder, LockMode, WatchLockRequest};
 use crate::{Client, time};
 use std::fmt::Display;
 use std::time::Duration;
@@ -150,19 +149,7 @@ impl Client {
     ///
     /// Fails if the request is rejected or times out. An outage is never reported as `None`.
     pub async fn leader(&self, name: &str) -> Result<Option<LockHolder>, Failure> {
-        let deadline = time::later(Instant::now(), self.call_timeout);
-        let mut backoff = Backoff::default();
-        loop {
-            match self.with_deadline(deadline).watch(name, None).await {
-                // A rolling upgrade may be in progress.
-                Err(failure) if failure.kind == FailureKind::Unimplemented => {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    let delay = backoff.next(Some(MIN_DELAY), left / 4, MAX_WATCH_DELAY);
-                    sleep(delay.ok_or(failure)?).await;
-                }
-                result => return result,
-            }
-        }
+        self.watch(name, None).await
     }
 
     /// Follows a lock's exclusive holder.
@@ -181,8 +168,7 @@ impl Client {
             wait: known.map(|_| time::to_wire(WATCH_WAIT)),
             ..Default::default()
         };
-        let response = self.rpc().watch_lock(request).await?;
-        Ok(response.holder.as_ref().map(transcode))
+        Ok(self.watch_lock(request).await?.holder)
     }
 
     fn reporting_outages(&self) -> Self {

@@ -1,6 +1,6 @@
 //! RPC errors and their classification.
 
-use crate::internal::proto;
+use crate::proto;
 use crate::time::{from_wire, to_wire};
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -15,8 +15,6 @@ const SHED: &str =
     "server overloaded: the client's concurrency limit was reached; the request was not sent";
 /// A key in the metadata of `ErrorInfo`.
 const NOT_EXECUTED: &str = "not_executed";
-/// Servers up to 0.3.0 report it only in the message.
-const NOT_EXECUTED_SUFFIX: &str = "; the request was not executed";
 const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 /// The error reason for an unknown, expired or revoked credential.
 pub(crate) const CREDENTIAL_INVALID: &str = "CREDENTIAL_INVALID";
@@ -94,7 +92,7 @@ impl Failure {
             info.metadata
                 .get(NOT_EXECUTED)
                 .is_some_and(|value| value == "true")
-        }) || self.message.ends_with(NOT_EXECUTED_SUFFIX)
+        })
     }
 
     pub(crate) fn is_overload(&self) -> bool {

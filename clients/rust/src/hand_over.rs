@@ -2,10 +2,10 @@
 
 use crate::failure::Failure;
 use crate::held_lock::{HeldLock, renewal_request};
-use crate::internal::proto::renew_lock_response::Outcome;
-use crate::internal::proto::{self, LockMode};
 use crate::lease_events::Loss;
 use crate::lock::{Lock, Mode};
+use crate::proto::renew_lock_response::Outcome;
+use crate::proto::{self, LockMode};
 use crate::{Client, internal};
 use std::time::Duration;
 use tokio::time::Instant;

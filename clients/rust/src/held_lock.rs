@@ -1,12 +1,12 @@
 //! The guard that holds a lock.
 
 use crate::failure::Failure;
-use crate::internal::proto;
-use crate::internal::proto::lease_ref::Kind;
 use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::DEFAULT_LEASE;
+use crate::proto;
+use crate::proto::lease_ref::Kind;
 use crate::{Client, time};
 use std::time::Duration;
 use tokio::time::Instant;

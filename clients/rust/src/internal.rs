@@ -10,25 +10,7 @@ pub mod tls;
 
 use sha2::{Digest as _, Sha256};
 
-pub use crate::call::Rpc;
 pub use crate::connection::Connection;
-
-/// The current messages and gRPC stubs. Unlike those of [`crate::proto`], they can gain fields.
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
-pub mod proto {
-    include!(concat!(env!("OUT_DIR"), "/generated/claimlock.v1.rs"));
-}
-
-/// Converts between the current and the released type of one message. As on the wire, fields that
-/// the result lacks are dropped.
-///
-/// # Panics
-///
-/// May panic if the types are not those of the same message.
-pub fn transcode<M: prost::Message + Default>(message: &impl prost::Message) -> M {
-    let encoded = prost::bytes::Bytes::from(message.encode_to_vec());
-    M::decode(encoded).expect("the versions of a message are compatible on the wire")
-}
 
 /// The name under which the server knows a lock. Text that it would refuse for its characters or
 /// its length is hashed. An empty name, or one with a control character, is left for it to refuse.

@@ -82,8 +82,6 @@ pub fn from_bytes(name: &str, bytes: &[u8]) -> Result<Value, DecodeError> {
     Ok(serde_json::to_value(&message).expect("API messages serialize to JSON"))
 }
 
-pub use crate::compat::NotAMessage;
-
 #[cfg(test)]
 mod tests {
     use super::*;

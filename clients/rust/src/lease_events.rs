@@ -1,6 +1,6 @@
 //! Renewal outcomes and losses, and their delivery from the stream task to a lease.
 
-use crate::internal::proto;
+use crate::proto;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;

@@ -56,7 +56,6 @@ mod backoff;
 mod call;
 mod claim;
 mod client;
-mod compat;
 mod connection;
 mod credential;
 pub mod effects;
@@ -89,7 +88,6 @@ mod transport;
 pub use call::Health;
 pub use claim::{Attempt, Claim};
 pub use client::Client;
-pub use compat::Connection;
 pub use election::{LeadError, Observer};
 pub use failure::{Failure, FailureKind};
 pub use held_lock::HeldLock;
@@ -108,11 +106,11 @@ pub fn new_token() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// The messages and gRPC stubs of `claimlock.v1` as of release 0.3.0. They never change, and work with
-/// every later server.
+/// The messages and gRPC stubs of `claimlock.v1`. A message can gain fields in any release, so
+/// build it with `..Default::default()`, and match it with `..`.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod proto {
-    include!(concat!(env!("OUT_DIR"), "/compat/claimlock.v1.rs"));
+    include!(concat!(env!("OUT_DIR"), "/claimlock.v1.rs"));
 }
 
 #[cfg(test)]

@@ -2,11 +2,11 @@
 
 use crate::failure::Failure;
 use crate::held_lock::{HeldLock, HoldOptions, release, release_request};
-use crate::internal::proto::acquire_lock_response::Outcome;
-use crate::internal::proto::{self, LockMode};
-use crate::internal::{resource_name, transcode};
+use crate::internal::resource_name;
 use crate::lease_events::Loss;
 use crate::pending_grant::{PendingGrant, WaitBudget, is_stale};
+use crate::proto::acquire_lock_response::Outcome;
+use crate::proto::{self, LockMode};
 use crate::{Client, time};
 use std::fmt;
 use std::time::Duration;
@@ -162,7 +162,7 @@ pub enum Acquisition {
     /// The lock was acquired.
     Acquired(HeldLock),
     /// The lock is held by other callers.
-    Held(crate::proto::LockHeld),
+    Held(proto::LockHeld),
     /// The caller-supplied token is spent.
     Lost(Loss),
 }
@@ -171,7 +171,7 @@ pub enum Acquisition {
 #[derive(Debug)]
 pub enum LockError {
     /// The lock is held by other callers, so the work was not started.
-    Held(crate::proto::LockHeld),
+    Held(proto::LockHeld),
     /// The lock was lost or its token is spent. If the work had started, it was either cancelled or
     /// finished before the loss was detected.
     Lost(Loss),
@@ -264,7 +264,7 @@ impl Client {
     pub async fn acquire_with(
         &self,
         lock: &Lock,
-        mut on_wait: impl FnMut(&crate::proto::LockHeld) + Send,
+        mut on_wait: impl FnMut(&proto::LockHeld) + Send,
     ) -> Result<Acquisition, Failure> {
         if lock.hold.is_fixed && lock.hold.end_on_close {
             let message = "a fixed lease cannot be combined with end_on_close";
@@ -322,12 +322,12 @@ impl Client {
                 }
                 Some(Outcome::Held(held)) if !wait.is_exhausted() => {
                     first = None;
-                    on_wait(&transcode(&held));
+                    on_wait(&held);
                     wait.pause(held.retry_after).await;
                 }
                 Some(Outcome::Held(held)) => {
                     pending.disarm();
-                    return Ok(Acquisition::Held(transcode(&held)));
+                    return Ok(Acquisition::Held(held));
                 }
                 Some(Outcome::Lost(lost)) => {
                     pending.disarm();

@@ -10,7 +10,7 @@
 //! struct Merchant(String);
 //!
 //! async fn charge(Extension(claim): Extension<Claimed>) -> String {
-//!     claim.reference("charge").expect("the server is 0.4.0 or newer")
+//!     claim.reference("charge").expect("the claim has an identity")
 //! }
 //!
 //! fn routes(client: Client) -> Router {

@@ -7,10 +7,10 @@
 
 use crate::credential::{CallMetadata, TraceHeaders};
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
-use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
-use crate::internal::proto::pipeline_request::Call;
-use crate::internal::proto::pipeline_response::Result as Outcome;
-use crate::internal::proto::{CallError, CancelCall, PipelineRequest};
+use crate::proto::coordination_service_client::CoordinationServiceClient;
+use crate::proto::pipeline_request::Call;
+use crate::proto::pipeline_response::Result as Outcome;
+use crate::proto::{CallError, CancelCall, PipelineRequest};
 use crate::time;
 use crate::transport::{Channel, MAX_MESSAGE, was_open_at};
 use std::collections::HashMap;

@@ -1,7 +1,7 @@
 //! Idempotent requests and their stored responses.
 
-use crate::internal::proto;
-use crate::internal::proto::claim_request::Request as Fingerprint;
+use crate::proto;
+use crate::proto::claim_request::Request as Fingerprint;
 use crate::time;
 use std::time::Duration;
 
@@ -184,8 +184,8 @@ impl From<Response> for proto::StoredResponse {
     }
 }
 
-impl From<crate::proto::StoredResponse> for Response {
-    fn from(response: crate::proto::StoredResponse) -> Self {
+impl From<proto::StoredResponse> for Response {
+    fn from(response: proto::StoredResponse) -> Self {
         let headers = response.headers.into_iter();
         Self {
             status: response.status,

@@ -172,7 +172,7 @@ function read(file: string | undefined): Buffer | undefined {
   try {
     return Buffer.from(readTextFile(file));
   } catch (cause) {
-    throw settingsError(`cannot read ${file}`, cause);
+    throw settingsError(`cannot read ${file}: ${(cause as Error).message}`, cause);
   }
 }
 

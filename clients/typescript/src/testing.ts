@@ -6,11 +6,5 @@
  */
 export { TestProxy } from "./testing/proxy.js";
 export { type Rehearsal, type RehearsalOptions, rehearse } from "./testing/rehearse.js";
-export {
-  type ServiceOptions,
-  startClaimlock,
-  type TestServer,
-  type TestServerOptions,
-  type TestService,
-} from "./testing/server.js";
+export { startClaimlock, type TestServer, type TestServerOptions } from "./testing/server.js";
 export { fixedTokens, type TokenSource } from "./testing/tokens.js";

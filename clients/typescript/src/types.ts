@@ -390,10 +390,4 @@ export interface LeadOptions extends ObserveOptions, Pick<LockOptions, "holder" 
   grace?: number | undefined;
 }
 
-/** @deprecated Renamed to {@link GrantOptions}. */
-export type AskOptions = GrantOptions;
-
-/** @deprecated Renamed to {@link IdempotentResult}. */
-export type Done<T> = IdempotentResult<T>;
-
 shareClasses({ StoredResponse });

@@ -359,7 +359,7 @@ describe("pipelined calls", () => {
     assert.equal(taken.filter((call) => call === "cancel").length, claims);
   });
 
-  it("go unary on an older server", async () => {
+  it("go unary if the stream is unimplemented", async () => {
     const paths: (string | undefined)[] = [];
     const older = connectNodeAdapter({
       routes: (router) =>

@@ -9,7 +9,7 @@ use toml::Spanned;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Entry {
-    pub(super) name: Spanned<String>,
+    pub name: Spanned<String>,
     san: Spanned<String>,
     tenants: Spanned<Vec<Spanned<String>>>,
     roles: Spanned<Vec<Spanned<String>>>,

@@ -4,8 +4,8 @@ use super::{SpannedError, parse_list, permit};
 use crate::access::credentials::{Credential, Proof};
 use crate::access::jwt::{self, ClaimMap, ClaimPath, JwtRule, Subject};
 use crate::access::keys::{KeySource, Remote};
-use crate::domain::name::Tenant;
-use crate::domain::permit::Role;
+use claimlock_domain::name::Tenant;
+use claimlock_domain::permit::Role;
 use jsonwebtoken::Algorithm;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ const DEFAULT_ALGORITHMS: [Algorithm; 2] = [Algorithm::RS256, Algorithm::ES256];
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) struct Entry {
-    pub(super) name: Spanned<String>,
+    pub name: Spanned<String>,
     issuer: Spanned<String>,
     audience: Spanned<String>,
     subject: Option<Spanned<String>>,

@@ -2,12 +2,13 @@
 
 use super::issuer::{Issuer, encode, in_seconds, jwks, signed};
 use super::*;
-use crate::domain::permit::{Role, TenantPattern};
+use claimlock_domain::permit::{Role, TenantPattern};
+use ring::hmac;
+use ring::rand::SystemRandom;
 use ring::signature::{
     Ed25519KeyPair, KeyPair as _, RSA_PKCS1_SHA256, RSA_PSS_SHA256, RsaEncoding, RsaKeyPair,
     RsaPublicKeyComponents,
 };
-use ring::{hmac, rand::SystemRandom};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;

@@ -1,8 +1,8 @@
 //! Fetches a JWKS over HTTPS.
 
 use super::Remote;
-use crate::text_file;
-use crate::tls::{self, ServerVerifier};
+use claimlock_common::tls::ServerVerifier;
+use claimlock_common::{text_file, tls};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;

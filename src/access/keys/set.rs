@@ -1,5 +1,6 @@
 //! Parses a JSON Web Key Set (RFC 7517).
 
+use claimlock_common::text_file::{self, NotText};
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde::Deserialize;
@@ -9,6 +10,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// An invalid JWKS. The message never quotes its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JwksError {
+    /// The document is not text.
+    #[error(transparent)]
+    NotText(#[from] NotText),
     /// The document is not a JWKS.
     #[error("not a JSON Web Key Set")]
     Malformed,
@@ -41,7 +45,8 @@ impl KeySet {
     /// Parses a set, reusing unchanged keys from `before`. Skips keys that cannot verify signatures
     /// (RFC 7517, section 5), and symmetric keys, with which any reader of the set could sign.
     pub(crate) fn parse(text: &[u8], before: &Self) -> Result<Self, JwksError> {
-        let document: Document = serde_json::from_slice(text).map_err(|_| JwksError::Malformed)?;
+        let text = text_file::decode(text)?;
+        let document: Document = serde_json::from_str(&text).map_err(|_| JwksError::Malformed)?;
         // An empty set is valid: the issuer may have revoked its last key.
         let is_explicitly_empty = document.keys.is_empty();
         let known = |jwk: Jwk| match before.0.iter().find(|key| key.jwk == jwk) {

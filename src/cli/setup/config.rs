@@ -6,11 +6,12 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::access::{Authenticator, CredentialsError, KeySourceError};
-use crate::app;
-use crate::cli::Error;
-use crate::cli::terminal::output;
-use crate::config::{self, EffectiveSetting, SettingsArgs};
+use crate::config::SettingsArgs;
 use crate::rpc::{self, TlsError};
+use crate::{app, config};
+use claimlock_common::settings::EffectiveSetting;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
 
 /// Longer lines are ignored when aligning the comments.
 const MAX_COLUMN_WIDTH: usize = 48;
@@ -39,7 +40,7 @@ impl Config {
         for warning in &loaded.warnings {
             output::note(format_args!("warning: {warning}"));
         }
-        output::write(document(&loaded.in_force).as_bytes())?;
+        output::write(document(&loaded.effective).as_bytes())?;
         for error in unreadable {
             output::line(&format!("# Not validated: {error}"))?;
             if loaded.settings.strict {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-use crate::cli::Error;
+use claimlock_ctl::Error;
 
 const HELP: &str = "\
 Examples:

@@ -14,10 +14,11 @@ use clap::Args;
 
 use crate::access::{CredentialEntry, NewToken};
 use crate::application::setup;
-use crate::cli::Error;
-use crate::cli::terminal::output;
-use crate::config::{InitArgs, SettingsError};
+use crate::config::InitArgs;
 use certificate::Certificate;
+use claimlock_common::settings::SettingsError;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
 use files::{Directory, Files};
 
 const HELP: &str = "\

@@ -4,11 +4,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::cli::Error;
-use crate::cli::server::serve;
-use crate::cli::terminal::output;
-use crate::config::{SettingsArgs, SettingsError};
-use crate::{app, telemetry};
+use crate::app;
+use crate::cli::serve;
+use crate::config::SettingsArgs;
+use claimlock_common::settings::SettingsError;
+use claimlock_common::telemetry;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
 
 const HELP: &str = "\
 Migrates the claimlock schema in the --ledger-url database. The user needs permission to create \
@@ -57,8 +59,8 @@ impl Migrate {
         if let Some(warning) = url.ssl_warning("ledger-url") {
             output::note(format_args!("warning: {warning}"));
         }
-        telemetry::start(&loaded.settings.log, None)?;
-        let migrated = app::migrate_ledger(&loaded.settings).await?;
+        telemetry::start("claimlock", &loaded.settings.log, None)?;
+        let migrated = app::migrate(&loaded.settings).await?;
         for notice in &migrated.notices {
             output::note(notice);
         }

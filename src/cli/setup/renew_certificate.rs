@@ -12,9 +12,9 @@ use serde_json::Value;
 use super::init::certificate::{Certificate, parse_host, read_text};
 use super::init::files::{self, shell_word};
 use super::init::kubernetes::{SECRET_FILE, service_names};
-use crate::cli::Error;
-use crate::cli::terminal::output;
-use crate::config::SettingsError;
+use claimlock_common::settings::SettingsError;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
 
 const HELP: &str = "\
 Replaces only tls.crt, with a certificate that is valid for a year. Its key, the CA and all \

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::cli::Error;
-use crate::cli::terminal::output;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
 
 const HELP: &str = "\
 The clients' once, call_once, fence and resumable functions keep their records in your \

@@ -7,9 +7,9 @@ use clap::Args;
 
 use super::init::{files, hosts};
 use super::renew_certificate::replace;
-use crate::cli::Error;
-use crate::cli::terminal::output;
-use crate::config::SettingsError;
+use claimlock_common::settings::SettingsError;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
 
 const HELP: &str = "\
 Writes this version's install.sh, for the same hosts, and prometheus/reload.sh. It changes no \

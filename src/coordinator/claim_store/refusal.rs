@@ -2,14 +2,14 @@
 
 use super::ClaimStore;
 use crate::coordinator::data_loss::halfway_to;
-use crate::domain::claim::{
+use crate::ledger::Gate;
+use claimlock_domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimOutcome, ClaimState, Complete, CompleteOutcome, RenewClaim,
 };
-use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::token::Nonce;
-use crate::ledger::Gate;
+use claimlock_domain::failure::{Cause, CauseKind, Failure, Tier};
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::token::Nonce;
 use std::time::{Duration, Instant};
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);

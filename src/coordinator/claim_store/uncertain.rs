@@ -2,10 +2,10 @@
 
 use super::ClaimStore;
 use crate::coordinator::data_loss::halfway_to;
-use crate::domain::claim::{ClaimState, ListClaims, Resolution};
-use crate::domain::failure::Failure;
-use crate::domain::page::{Page, Position};
-use crate::domain::uncertain::{
+use claimlock_domain::claim::{ClaimState, ListClaims, Resolution};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::page::{Page, Position};
+use claimlock_domain::uncertain::{
     Action, Change, Condition, INDEX_PAGE_SIZE, IndexPosition, Inspected, REFUSED_ETAG, split_etag,
 };
 use futures_util::future::{join_all, try_join_all};

@@ -5,9 +5,9 @@
 //! store assigns to it, plus recently used ones.
 
 use super::{Entry, Stream, Streams};
-use crate::domain::failure::Failure;
-use crate::domain::lease::{LeaseName, LossReason};
 use crate::store::LeaseStatus;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{LeaseName, LossReason};
 use futures_util::{StreamExt as _, stream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ const CONCURRENCY: usize = 64;
 
 impl Streams {
     /// Polls idle leases until the returned handle is dropped.
-    pub fn start_polling(&self) -> AbortOnDropHandle<()> {
+    pub(crate) fn start_polling(&self) -> AbortOnDropHandle<()> {
         let streams = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
@@ -38,7 +38,7 @@ impl Streams {
     }
 
     /// Polls all leases immediately, because loss notifications may have been missed.
-    pub fn poll_now(&self) {
+    pub(crate) fn poll_now(&self) {
         let now = Instant::now();
         for stream in self.streams().values() {
             for entry in stream.table().leases.values_mut() {

@@ -1,6 +1,7 @@
 //! Per-tenant rate limiting with the generic cell rate algorithm (GCRA).
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// Upper bound on the staggered retry delays.

@@ -5,10 +5,10 @@
 //! is dropped has the effect of a failed cache write.
 
 use super::Tiers;
-use crate::domain::claim::ClaimOutcome;
-use crate::domain::name::ClaimId;
-use crate::domain::record::Record;
 use crate::store::CacheSubscribers;
+use claimlock_domain::claim::ClaimOutcome;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::record::Record;
 use futures_util::future::join_all;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

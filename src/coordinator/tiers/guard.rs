@@ -4,11 +4,11 @@
 
 use super::import::RETRY_DELAY;
 use super::{FOREIGN_ENTRY_LOG_INTERVAL, MAX_EPOCH, Tiers};
-use crate::domain::data_loss::LEDGER;
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
-use crate::domain::page::Position;
 use crate::ledger::{Gate, Identity};
+use claimlock_domain::data_loss::LEDGER;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::page::Position;
 use futures_util::future::try_join_all;
 use std::future::pending;
 use tokio::sync::watch;

@@ -1,11 +1,11 @@
 //! Tells a holder's own completion of a claim, in SQL, from the loss of the claim.
 
 use super::Tiers;
-use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
-use crate::domain::record::RecordState;
-use crate::domain::token::ClaimToken;
 use crate::ledger::Ledger;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::record::RecordState;
+use claimlock_domain::token::ClaimToken;
 use std::time::Instant;
 
 /// The holder of a claim in the ledger.

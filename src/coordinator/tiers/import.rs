@@ -2,10 +2,10 @@
 //! exist only in Redis, so nothing is granted without checking Redis.
 
 use super::Tiers;
-use crate::domain::failure::{Failure, Tier};
-use crate::domain::name::ClaimId;
-use crate::domain::page::Position;
 use crate::faults;
+use claimlock_domain::failure::{Failure, Tier};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::page::Position;
 use futures_util::{TryStreamExt as _, stream};
 use rand::seq::SliceRandom as _;
 use std::time::{Duration, Instant};

@@ -2,12 +2,12 @@
 //! ledger is authoritative because Redis may have missed the last renewal.
 
 use super::Tiers;
-use crate::domain::failure::Failure;
-use crate::domain::lease::{LeaseName, RenewOutcome};
-use crate::domain::name::ClaimId;
-use crate::domain::token::ClaimToken;
 use crate::ledger::Ledger;
 use crate::store::{CacheSubscribers, LeaseStatus, StreamRequest};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{LeaseName, RenewOutcome};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::token::ClaimToken;
 use std::time::Instant;
 
 impl Tiers {

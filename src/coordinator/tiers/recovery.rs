@@ -14,13 +14,13 @@ pub(super) use marker::Outages;
 
 use super::Tiers;
 use super::import::{CONCURRENCY, RETRY_DELAY};
-use crate::domain::failure::{Cause, Failure, Tier};
-use crate::domain::name::ClaimId;
-use crate::domain::page::Position;
-use crate::domain::record::{Record, RecordState};
 use crate::ledger::{Identity, Ledger, Timeline};
-use crate::log_throttle::LogThrottle;
 use crate::store::CacheSubscribers;
+use claimlock_common::log_throttle::LogThrottle;
+use claimlock_domain::failure::{Cause, Failure, Tier};
+use claimlock_domain::name::ClaimId;
+use claimlock_domain::page::Position;
+use claimlock_domain::record::{Record, RecordState};
 use futures_util::{TryStreamExt as _, stream};
 use state::State;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -236,7 +236,7 @@ impl Tiers {
                 .await?
                 .is_pending
         {
-            // Informs the other instances, even if Redis is unavailable. Fails without migration V11.
+            // Informs the other instances, even if Redis is unavailable. Fails without the grant.
             if let Err(failure) = ledger.begin_recovery(0, self.step_deadline()).await {
                 tracing::debug!(?failure, "failed to record the loss in the ledger");
             }

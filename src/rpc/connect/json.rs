@@ -4,9 +4,9 @@
 //! request, the library would accept duplicate fields, build arrays of any length, and report
 //! errors with the value instead of the field. Its base64 is too lenient as well.
 
-use crate::domain::failure::{Failure, InvalidValue};
-use crate::json_bytes::{self, PlainField};
-use claimlock_client::internal::proto::Header;
+use claimlock_common::json_bytes;
+use claimlock_common::json_bytes::PlainField;
+use claimlock_domain::failure::{Failure, InvalidValue};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
 use serde::Deserializer as _;
@@ -15,15 +15,8 @@ use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 use std::fmt;
 
-#[derive(Clone, Copy)]
-struct Options {
-    /// Also limits the number of headers, whose names are never empty.
-    max_header_bytes: usize,
-    /// Decodes even a `content-type` that appears to be unencoded, if it is valid base64.
-    prefers_base64: bool,
-}
-
 /// Appends the encoded message to `out`. Recursion follows the schema, not the input.
+/// `max_header_bytes` limits the number of headers, whose names are never empty.
 pub(in crate::rpc) fn to_protobuf(
     message: &MessageDescriptor,
     json: &[u8],
@@ -31,18 +24,14 @@ pub(in crate::rpc) fn to_protobuf(
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
     let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
-    let options = Options {
-        max_header_bytes,
-        prefers_base64: false,
-    };
-    object(message, json, "", options, out)
+    object(message, json, "", max_header_bytes, out)
 }
 
 fn object(
     message: &MessageDescriptor,
     json: &[u8],
     path: &str,
-    options: Options,
+    max_header_bytes: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
     let subject = if path.is_empty() {
@@ -75,7 +64,7 @@ fn object(
         let bytes = match plain {
             Some(plain) => plain.decode(value).map_err(|why| invalid(&path, why))?,
             None if field.full_name() == "claimlock.v1.Header.value" => {
-                unencoded_value(&members, value, options)
+                unencoded_value(&members, value)
             }
             None => None,
         };
@@ -94,7 +83,7 @@ fn object(
         }
         match bytes {
             Some(bytes) => prost::encoding::bytes::encode(field.number(), &bytes, out),
-            None if is_set => member(&field, value, &path, options, out)?,
+            None if is_set => member(&field, value, &path, max_header_bytes, out)?,
             None => {}
         }
         seen.push((field, form, is_set));
@@ -102,17 +91,16 @@ fn object(
     Ok(())
 }
 
-fn unencoded_value(header: &Children<'_>, value: &RawValue, options: Options) -> Option<Vec<u8>> {
+fn unencoded_value(header: &Children<'_>, value: &RawValue) -> Option<Vec<u8>> {
     let (_, name) = header.iter().find(|(member, _)| member == "name")?;
     json_bytes::unencoded_content_type(name, value)
-        .filter(|_| !options.prefers_base64 || json_bytes::base64(value).is_none())
 }
 
 fn member(
     field: &FieldDescriptor,
     value: &RawValue,
     path: &str,
-    options: Options,
+    max_header_bytes: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
     let message = match field.kind() {
@@ -131,40 +119,33 @@ fn member(
             return Ok(());
         }
     };
-    let start = out.len();
     let mut nest = |value: &RawValue, path: &str| {
         let mut nested = Vec::new();
-        object(&message, value.get().as_bytes(), path, options, &mut nested)?;
+        object(
+            &message,
+            value.get().as_bytes(),
+            path,
+            max_header_bytes,
+            &mut nested,
+        )?;
         prost::encoding::bytes::encode(field.number(), &nested, out);
-        Ok(nested)
+        Ok(())
     };
     if !field.is_list() {
-        return nest(value, path).map(drop);
+        return nest(value, path);
     }
     if !value.get().starts_with('[') {
         return Err(invalid(path, "must be an array"));
     }
     // The only array is a response's headers.
-    let max_items = options.max_header_bytes;
+    let max_items = max_header_bytes;
     let items = children(value.get().as_bytes(), path, max_items + 1)?;
     if items.len() > max_items {
         let why = InvalidValue::too_large(format!("{path} has more than {max_items} items"));
         return Err(Failure::field(path.to_owned(), why));
     }
-    let mut size = 0;
     for (index, (_, item)) in items.into_iter().enumerate() {
-        let header = nest(item, &format!("{path}[{index}]"))?;
-        size += Header::decode(&header[..]).map_or(0, |it| it.name.len() + it.value.len());
-    }
-    // Version 0.3.0 accepted headers that fit only once the content type is decoded. Refusing
-    // them would lose the result of work that has already run.
-    if size > options.max_header_bytes && !options.prefers_base64 {
-        out.truncate(start);
-        let options = Options {
-            prefers_base64: true,
-            ..options
-        };
-        return member(field, value, path, options, out);
+        nest(item, &format!("{path}[{index}]"))?;
     }
     Ok(())
 }
@@ -235,12 +216,12 @@ impl<'a> Visitor<'a> for First {
 mod tests {
     use super::*;
     use crate::rpc::descriptors::POOL;
-    use claimlock_client::internal::proto::StoredResponse;
+    use claimlock_client::proto::StoredResponse;
 
-    fn transcode(json: &str, max_header_bytes: usize) -> Option<StoredResponse> {
+    fn transcode(json: &str) -> Option<StoredResponse> {
         let message = POOL.get_message_by_name("claimlock.v1.StoredResponse");
         let mut out = Vec::new();
-        to_protobuf(&message?, json.as_bytes(), max_header_bytes, &mut out).ok()?;
+        to_protobuf(&message?, json.as_bytes(), 100, &mut out).ok()?;
         StoredResponse::decode(&out[..]).ok()
     }
 
@@ -264,19 +245,10 @@ mod tests {
         ];
         for (members, expected) in cases {
             let json = RawValue::from_string(format!("{{{members}}}")).unwrap();
-            let response = transcode(json.get(), 100);
+            let response = transcode(json.get());
             assert_eq!(json_bytes::stored_response(&json).ok(), response, "{json}");
             let bytes = response.map(|mut it| it.headers.pop().map_or(it.body, |h| h.value));
             assert_eq!(bytes.as_deref(), expected, "{json}");
-        }
-    }
-
-    #[test]
-    fn content_type_stays_within_the_limit() {
-        let json = r#"{"headers":[{"name":"content-type","value":"application/json"}]}"#;
-        for (limit, length) in [(28, 16), (27, 12)] {
-            let headers = transcode(json, limit).unwrap().headers;
-            assert_eq!((headers.len(), headers[0].value.len()), (1, length));
         }
     }
 }

@@ -3,9 +3,9 @@
 mod constraints;
 
 use super::request::is_admin;
-use crate::json_bytes::{Form, PlainField};
 use crate::rpc::descriptors::{POOL, is_unary};
 use crate::rpc::reference::{assert_current, comment};
+use claimlock_common::json_bytes::{Form, PlainField};
 use prost_reflect::{Kind, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

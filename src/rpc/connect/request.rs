@@ -2,8 +2,9 @@
 
 use super::json;
 use crate::access::Caller;
+use crate::rpc::codec::PREFIX_BYTES;
 use crate::rpc::services::coordination_service_server::SERVICE_NAME;
-use crate::rpc::{codec::PREFIX_BYTES, descriptors, status};
+use crate::rpc::{descriptors, status};
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, TE};
 use http::{HeaderValue, Method, Request, StatusCode, Version};

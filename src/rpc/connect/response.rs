@@ -1,11 +1,12 @@
 //! Converts a unary gRPC response to a Connect response.
 
 use super::request::{HttpCall, HttpRequest, JSON, PROTO};
-use crate::domain::failure::{Cause, Failure};
+use crate::rpc::codec::PREFIX_BYTES;
 use crate::rpc::extensions::{LARGE_RESPONSE_BYTES, with_reservation};
-use crate::rpc::{codec::PREFIX_BYTES, descriptors, status};
+use crate::rpc::{descriptors, status};
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use bytes::Bytes;
+use claimlock_domain::failure::{Cause, Failure};
 use futures_util::{StreamExt as _, stream};
 use http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};

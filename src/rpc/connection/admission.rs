@@ -2,8 +2,8 @@
 
 use super::connection_limit::ConnectionLimiter;
 use super::state::{ConnectionState, SharedLimits};
-use crate::log_throttle::LogThrottle;
 use crate::metrics::{ConnectionRejection, Metrics};
+use claimlock_common::log_throttle::LogThrottle;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

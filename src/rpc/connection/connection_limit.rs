@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A fixed number of connection slots. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct ConnectionLimiter(Arc<Inner>);
+pub(crate) struct ConnectionLimiter(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -29,7 +29,7 @@ struct State {
 
 /// One connection's slot, freed on drop.
 #[derive(Debug)]
-pub struct ConnectionSlot {
+pub(crate) struct ConnectionSlot {
     limiter: ConnectionLimiter,
     number: u64,
     lost: CancellationToken,
@@ -39,7 +39,7 @@ pub struct ConnectionSlot {
 
 impl ConnectionLimiter {
     /// Creates a limiter with `max` slots.
-    pub fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         Self(Arc::new(Inner {
             max,
             state: Mutex::default(),
@@ -48,7 +48,7 @@ impl ConnectionLimiter {
 
     /// Takes a slot, evicting another connection if necessary. Returns `None` if all slots are
     /// protected from eviction.
-    pub fn take(&self) -> Option<ConnectionSlot> {
+    pub(crate) fn take(&self) -> Option<ConnectionSlot> {
         let mut state = self.state();
         let is_full = state.taken >= self.0.max;
         if is_full {
@@ -78,12 +78,12 @@ impl ConnectionLimiter {
 
 impl ConnectionSlot {
     /// Whether another connection was evicted to free this slot.
-    pub fn caused_eviction(&self) -> bool {
+    pub(crate) fn caused_eviction(&self) -> bool {
         self.caused_eviction
     }
 
     /// Protects the connection from eviction.
-    pub fn keep(&self) {
+    pub(crate) fn keep(&self) {
         if self.is_protected.load(Ordering::Relaxed) {
             return;
         }
@@ -95,7 +95,7 @@ impl ConnectionSlot {
     }
 
     /// Waits until the connection is evicted.
-    pub async fn lost(&self) {
+    pub(crate) async fn lost(&self) {
         self.lost.cancelled().await;
     }
 }

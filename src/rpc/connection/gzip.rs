@@ -4,7 +4,8 @@
 //! expand a thousandfold, so here it is decompressed in short steps that the caller accounts for.
 
 use super::backpressure::Progress;
-use crate::rpc::{codec::PREFIX_BYTES, status};
+use crate::rpc::codec::PREFIX_BYTES;
+use crate::rpc::status;
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::write::MultiGzDecoder;
 use http::{HeaderMap, HeaderValue};

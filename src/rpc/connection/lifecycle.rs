@@ -14,7 +14,7 @@ use crate::rpc::graceful_shutdown::{GracefulShutdown, drain_aware_timeout};
 use crate::rpc::handlers::router::Router;
 use crate::rpc::middleware::service::Middleware;
 use crate::rpc::stall_detector::PING_TIMEOUT;
-use crate::trace::REFUSALS;
+use claimlock_common::trace::REFUSALS;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use socket2::{SockRef, TcpKeepalive};
@@ -56,7 +56,6 @@ pub(in crate::rpc) async fn serve_connection(
     tls: Option<Tls>,
     middleware: Middleware<Router>,
     settings: ServeSettings,
-    http_api: bool,
 ) {
     let peer = state.peer();
     let shutdown = Arc::new(middleware.shutdown.child());
@@ -69,7 +68,7 @@ pub(in crate::rpc) async fn serve_connection(
         ..middleware
     };
     tokio::select! {
-        () = serve_http(stream, state.clone(), tls, middleware, settings.max_message, http_api) => {}
+        () = serve_http(stream, state.clone(), tls, middleware, settings.max_message, settings.http_api) => {}
         () = state.slot().lost() => tracing::debug!(%peer, "connection evicted"),
         () = shutdown.cut.cancelled() => tracing::debug!(%peer, "connection forcibly closed"),
         () = close_at_max_age(peer, settings, shutdown.clone()) => {}

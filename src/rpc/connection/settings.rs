@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Limits on connections and messages.
 #[derive(Clone, Copy, Debug)]
-pub struct ServeSettings {
+pub(crate) struct ServeSettings {
     /// Maximum concurrent connections.
     pub max_connections: usize,
     /// Shared memory for requests and responses in bytes, in addition to each connection's
@@ -14,6 +14,10 @@ pub struct ServeSettings {
     pub max_message: usize,
     /// Maximum connection age, with ±10% jitter. `None` means unlimited.
     pub max_connection_age: Option<Duration>,
+    /// Maximum duration of a resumable call. `None` means unlimited.
+    pub max_stream_duration: Option<Duration>,
     /// Grace period for a connection that has reached its maximum age.
     pub drain_grace: Duration,
+    /// Whether the port also serves the HTTP API.
+    pub http_api: bool,
 }

@@ -6,9 +6,9 @@ use super::throttled_io::MarkBacklog;
 use crate::access::{Contents, ReadError, WatchedFiles};
 use crate::metrics::Metrics;
 use crate::rpc::graceful_shutdown::drain_aware_timeout;
-use crate::tls::TlsFiles;
 use claimlock_client::internal::pem;
 use claimlock_client::internal::tls::explain;
+use claimlock_common::tls::TlsFiles;
 use client_verifier::ClientVerifier;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use x509_cert::der::Decode as _;
 use x509_cert::time::Validity;
@@ -63,7 +64,7 @@ impl TlsError {
 
 /// A certificate's validity period.
 #[derive(Clone, Copy, Debug)]
-pub struct CertificateValidity {
+pub(crate) struct CertificateValidity {
     /// Total lifetime.
     pub in_all: Duration,
     /// Remaining lifetime, or `None` if the certificate has expired.
@@ -87,7 +88,7 @@ impl CertificateValidity {
     }
 
     /// The expiry time.
-    pub fn end(&self) -> impl std::fmt::Display + use<> {
+    pub(crate) fn end(&self) -> impl std::fmt::Display + use<> {
         self.validity.not_after
     }
 }
@@ -97,7 +98,9 @@ impl CertificateValidity {
 /// # Errors
 ///
 /// Fails if the server would not start with these files.
-pub fn inspect_certificate(files: &TlsFiles) -> Result<Option<CertificateValidity>, TlsError> {
+pub(crate) fn inspect_certificate(
+    files: &TlsFiles,
+) -> Result<Option<CertificateValidity>, TlsError> {
     let (_, contents) = WatchedFiles::open(paths(files))?;
     Ok(Certificates::of(files, &contents)?.period)
 }
@@ -122,8 +125,10 @@ impl Certificates {
         let bad_certificate =
             |why| TlsError::invalid_file("tls-cert-file", &files.certificate, why);
         let bad_key = |why| TlsError::invalid_file("tls-key-file", &files.key, why);
-        let chain = pem::certificates(&contents[0]).map_err(bad_certificate)?;
-        let key = pem::private_key(&contents[1]).map_err(bad_key)?;
+        let certificates = |bytes| pem::certificates(&pem::decode(bytes)?);
+        let chain = certificates(&contents[0]).map_err(bad_certificate)?;
+        let key = pem::decode(&contents[1]).and_then(|key| pem::private_key(&key));
+        let key = key.map_err(bad_key)?;
         let period = CertificateValidity::of(&chain[0]);
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -134,7 +139,7 @@ impl Certificates {
             Some(clients) => {
                 let bad =
                     |why| TlsError::invalid_file("tls-client-ca-file", &clients.authorities, why);
-                let verifier = pem::certificates(&contents[2])
+                let verifier = certificates(&contents[2])
                     .and_then(|trusted| ClientVerifier::new(trusted, clients.required, provider));
                 config.with_client_cert_verifier(Arc::new(verifier.map_err(bad)?))
             }
@@ -175,7 +180,7 @@ impl Certificates {
 
 /// A TLS acceptor that uses the most recently loaded certificates. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Tls(watch::Receiver<Arc<ServerConfig>>);
+pub(crate) struct Tls(watch::Receiver<Arc<ServerConfig>>);
 
 impl Tls {
     /// Loads the certificates and reloads them whenever the files change.
@@ -184,7 +189,7 @@ impl Tls {
     ///
     /// Fails if a file is unreadable or invalid. An expired certificate is only logged, because it
     /// can be replaced while the server runs.
-    pub fn open(files: TlsFiles, metrics: Metrics) -> Result<Self, TlsError> {
+    pub(crate) fn open(files: TlsFiles, metrics: Metrics) -> Result<Self, TlsError> {
         let (watched, contents) = WatchedFiles::open(paths(&files))?;
         let first = Certificates::of(&files, &contents)?;
         let expires = first

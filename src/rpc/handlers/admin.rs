@@ -3,8 +3,6 @@
 use super::convert;
 use crate::access::Caller;
 use crate::coordinator::{Coordinator, Operator, QuotaGuard};
-use crate::domain::failure::Failure;
-use crate::log_queue;
 use crate::rpc::deadline::TimeLimit;
 use crate::rpc::extensions::RequestContext;
 use crate::rpc::methods::Policy;
@@ -12,7 +10,7 @@ use crate::rpc::middleware::authorization;
 use crate::rpc::services::admin_service_server::AdminService;
 use crate::rpc::services::data_loss_service_server::DataLossService;
 use crate::rpc::status;
-use claimlock_client::internal::proto::{
+use claimlock_client::proto::{
     AcknowledgeDataLossRequest, AcknowledgeDataLossResponse, ForceReleaseLockRequest,
     ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse, GetCredentialRequest,
     GetCredentialResponse, GetLockRequest, GetLockResponse, InspectClaimRequest,
@@ -22,6 +20,8 @@ use claimlock_client::internal::proto::{
     ResolveClaimRequest, ResolveClaimResponse, ResolveInspectedClaimRequest,
     ResolveInspectedClaimResponse,
 };
+use claimlock_common::log_queue;
+use claimlock_domain::failure::Failure;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
@@ -184,7 +184,7 @@ impl AdminService for Admin {
         let limit = time_limit(&request, self.0.lock_timeout());
         let (request, _quota_guard) = self.admit(request)?;
         let id = convert::admin::lock_id(request);
-        let result = async { self.0.get_traced_lock(id?, limit.at).await };
+        let result = async { self.0.get_lock(id?, limit.at).await };
         limit.respond(result.await.map(convert::admin::get_lock_response))
     }
 
@@ -232,7 +232,10 @@ impl DataLossService for Admin {
         let (request, _quota_guard) = self.admit(request)?;
         convert::data_loss::list(request).map_err(status::from_failure)?;
         let losses = limit.map_failure(self.0.list_data_losses(limit.at).await)?;
-        let losses = losses.into_iter().map(Into::into).collect();
+        let losses = losses
+            .into_iter()
+            .map(convert::data_loss::to_proto)
+            .collect();
         Ok(Response::new(ListDataLossesResponse { losses }))
     }
 

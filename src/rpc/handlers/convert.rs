@@ -8,13 +8,13 @@ pub(in crate::rpc) mod leases;
 pub(in crate::rpc) mod locks;
 pub(in crate::rpc) mod pipeline;
 
-use crate::domain::duration::Timestamp;
-use crate::domain::failure::{InvalidValue, Violations};
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::limits::Limits;
-use crate::domain::quota::Quota;
-use crate::domain::response::StoredResponse;
-use claimlock_client::internal::proto;
+use claimlock_client::proto;
+use claimlock_domain::duration::Timestamp;
+use claimlock_domain::failure::{InvalidValue, Violations};
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::limits::Limits;
+use claimlock_domain::quota::Quota;
+use claimlock_domain::response::StoredResponse;
 use std::time::Duration;
 
 /// Parses a non-negative duration.

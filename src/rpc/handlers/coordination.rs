@@ -1,14 +1,13 @@
 //! `CoordinationService` handlers, which delegate to [`unary`], [`keep_alive`] and [`pipeline`].
 
-use super::keep_alive;
-use super::pipeline;
 use super::unary::{self, CallContext, UnaryRequest};
+use super::{keep_alive, pipeline};
 use crate::coordinator::{Coordinator, QuotaGuard};
 use crate::rpc::delivery::PendingGrants;
 use crate::rpc::extensions::{HandlesDrain, LARGE_RESPONSE_BYTES, LargeResponse, RequestContext};
 use crate::rpc::services::coordination_service_server::CoordinationService;
 use crate::rpc::{codec, status};
-use claimlock_client::internal::proto::{
+use claimlock_client::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, KeepAliveRequest, PipelineRequest,
     ReleaseLockRequest, ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse,

@@ -23,14 +23,14 @@ use tonic_health::pb::health_server::Health as _;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
 
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
+#[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 mod proto {
     tonic::include_proto!("grpc.health.v1");
 }
 
 /// The state reported to health checks.
 #[derive(Clone, Debug)]
-pub struct Health {
+pub(crate) struct Health {
     reporter: HealthReporter,
     /// The services that the reporter knows, which it cannot list.
     names: watch::Sender<BTreeSet<String>>,
@@ -54,7 +54,7 @@ const MAX_PROBE_BYTES: usize = 1024;
 
 impl Health {
     /// Starts as live but not ready.
-    pub async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let health = Self {
             reporter: HealthReporter::new(),
             names: watch::Sender::default(),
@@ -66,12 +66,12 @@ impl Health {
     }
 
     /// Sets whether the server is ready to serve requests.
-    pub async fn set_ready(&self, ready: bool) {
+    pub(crate) async fn set_ready(&self, ready: bool) {
         self.set(&FOLLOW_READINESS, ready).await;
     }
 
     /// Sets the availability of the storage tier `name`.
-    pub async fn set_tier(&self, name: &str, is_up: bool) {
+    pub(crate) async fn set_tier(&self, name: &str, is_up: bool) {
         self.set(&[name], is_up).await;
         self.stores.set(name, is_up);
     }

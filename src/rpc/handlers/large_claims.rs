@@ -2,12 +2,12 @@
 //! other requests.
 
 use super::convert;
-use crate::domain::claim::Claim;
-use crate::domain::failure::{Cause, Failure};
-use crate::domain::limits::Limits;
 use crate::rpc::deadline::CallerDeadline;
-use claimlock_client::internal::proto::ClaimRequest;
-use claimlock_client::internal::proto::claim_request::Request;
+use claimlock_client::proto::ClaimRequest;
+use claimlock_client::proto::claim_request::Request;
+use claimlock_domain::claim::Claim;
+use claimlock_domain::failure::{Cause, Failure};
+use claimlock_domain::limits::Limits;
 use prost::Message as _;
 use std::sync::LazyLock;
 use tokio::sync::Semaphore;

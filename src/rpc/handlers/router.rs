@@ -2,8 +2,9 @@
 
 use super::coordination::Coordination;
 use crate::coordinator::Coordinator;
+use crate::rpc::codec::StreamBody;
+use crate::rpc::methods::Method;
 use crate::rpc::services::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
-use crate::rpc::{codec::StreamBody, methods::Method};
 use http::{Request, Response};
 use http_body::Body;
 use hyper::service::Service;

@@ -8,22 +8,25 @@ use crate::access::Caller;
 use crate::coordinator::{
     CallTime, Coordinator, Grant, GrantName, LedgerHolder, ResponseCapacity, Verdict,
 };
-use crate::domain::failure::Failure;
-use crate::domain::lock::WatchLock;
+use crate::rpc::backlog::Backlog;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
+use crate::rpc::expansion::header_memory;
 use crate::rpc::extensions::{RequestContext, RequestMemory, UploadPermit};
 use crate::rpc::methods::{Policy, Priority, Quota, waits};
 use crate::rpc::middleware::authorization::admit;
 use crate::rpc::rotation::{CallRotation, DrainEnding};
-use crate::rpc::{backlog::Backlog, expansion::header_memory, pacing, shedding, status};
-use claimlock_client::internal::proto::{
+use crate::rpc::{pacing, shedding, status};
+use claimlock_client::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, LossReason, Lost, ReleaseLockRequest,
     ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse, RenewLockRequest,
     RenewLockResponse, WatchLockRequest, WatchLockResponse, complete_response,
     renew_claim_response,
 };
-use futures_util::{FutureExt as _, future::maybe_done};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lock::WatchLock;
+use futures_util::FutureExt as _;
+use futures_util::future::maybe_done;
 use prost::Message as _;
 use std::mem::take;
 use std::pin::{Pin, pin};
@@ -279,7 +282,7 @@ impl UnaryRequest for ClaimRequest {
         let claim = Arc::new(limit.map_failure(claim)?);
         let interrupt = context.interrupt(wait);
         let time = context.call_time(limit, interrupt.as_ref());
-        let pending = pin!(coordinator.claim_shared(claim.clone(), time, context.capacity.clone()));
+        let pending = pin!(coordinator.claim(claim.clone(), time, context.capacity.clone()));
         let result = context.run_interruptible(interrupt, pending).await;
         let (outcome, grant) = match result {
             Err(failure) if failure.is_overload() => {

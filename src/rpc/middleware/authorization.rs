@@ -2,10 +2,10 @@
 
 use crate::access::Caller;
 use crate::coordinator::{QuotaGuard, Quotas, RequestKind};
-use crate::domain::failure::Failure;
-use crate::domain::permit::Role;
 use crate::rpc::methods::{AuthRequirement, Policy, Quota};
-use crate::trace;
+use claimlock_common::trace;
+use claimlock_domain::failure::Failure;
+use claimlock_domain::permit::Role;
 
 /// Returns the caller if it meets the requirement.
 pub(super) fn check_requirement(

@@ -1,11 +1,12 @@
 //! Records metrics, traces and failure logs for each request.
 
 use crate::access::Caller;
-use crate::log_throttle::LogThrottle;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};
 use crate::rpc::methods::AuthRequirement;
 use crate::rpc::{rotation, status};
-use crate::trace::{self, Call, REFUSALS, RequestInfo};
+use claimlock_common::log_throttle::LogThrottle;
+use claimlock_common::trace;
+use claimlock_common::trace::{Call, REFUSALS, RequestInfo};
 use http::{HeaderMap, Request};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;

@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// The driver stops only tasks that it spawned itself. Any other task would keep its socket open
 /// for as long as a request is unanswered.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct MultiplexedConnection {
+pub(crate) struct MultiplexedConnection {
     pub(super) inner: redis::aio::MultiplexedConnection,
     pub(super) _task: Option<Arc<AbortOnDropHandle<()>>>,
 }

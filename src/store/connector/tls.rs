@@ -1,7 +1,8 @@
 //! Opens TLS streams to Redis. The driver's own TLS does not accept a custom certificate verifier.
 
 use super::{ConnectOptions, Connector};
-use crate::tls::{self, ServerVerifier, pem};
+use claimlock_common::tls;
+use claimlock_common::tls::{ServerVerifier, pem};
 use futures_util::future::select_ok;
 use redis::ConnectionAddr;
 use rustls::ClientConfig;

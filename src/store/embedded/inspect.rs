@@ -4,10 +4,9 @@ use super::data_dir::{Socket, failed_at};
 use super::server::find_program;
 use super::{EmbeddedError, permissions};
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 
@@ -15,7 +14,7 @@ use nix::unistd::{AccessFlags, access};
 
 /// The status of the embedded server.
 #[derive(Debug)]
-pub enum ServerStatus {
+pub(crate) enum ServerStatus {
     /// A server is running. Its URL may become invalid when this value is dropped.
     Running(Running),
     /// No server is running.
@@ -29,20 +28,20 @@ pub enum ServerStatus {
 
 /// A running server.
 #[derive(Debug)]
-pub struct Running {
+pub(crate) struct Running {
     socket: Socket,
 }
 
 impl Running {
     /// The server's `unix://` URL.
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         self.socket.url()
     }
 }
 
 /// A server executable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Program {
+pub(crate) struct Program {
     /// The path of the executable.
     pub path: PathBuf,
     /// The product (`redis` or `valkey`) and version, or why `--version` failed.
@@ -51,7 +50,7 @@ pub struct Program {
 
 /// The status of a data directory with no running server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataDirStatus {
+pub(crate) enum DataDirStatus {
     /// Usable, and accessible only to its owner and group.
     Usable,
     /// Usable, but accessible to other users.
@@ -72,7 +71,7 @@ pub enum DataDirStatus {
 /// # Errors
 ///
 /// Fails if the socket path cannot be resolved on this system.
-pub async fn inspect(
+pub(crate) async fn inspect(
     data_dir: &Path,
     search_path: &OsStr,
     timeout: Duration,
@@ -145,8 +144,6 @@ fn parse_version(output: &str) -> Option<(String, String)> {
         .find_map(|word| word.strip_prefix("v="))?;
     Some((product, version.to_owned()))
 }
-
-pub use crate::compat::aliases::store_embedded_inspect::*;
 
 #[cfg(test)]
 mod tests {

@@ -15,22 +15,16 @@ const MARKER_FILE: &str = "limit-memory";
 
 /// What the server may use of its container's memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MemorySettings {
+pub struct MemorySettings {
     /// The operator's limit in bytes, which applies to any directory. Zero means unlimited.
-    pub(crate) configured: Option<u64>,
+    pub configured: Option<u64>,
     /// The limit that fits the container, if that has one.
-    pub(crate) derived: Option<u64>,
+    pub derived: Option<u64>,
     /// Reads how many of the container's processes the kernel has killed for lack of memory.
-    pub(crate) oom_kills: fn() -> u64,
+    pub oom_kills: fn() -> u64,
 }
 
 impl MemorySettings {
-    pub(super) const UNLIMITED: Self = Self {
-        configured: None,
-        derived: None,
-        oom_kills: || 0,
-    };
-
     /// The `maxmemory` for the data in `dir`, or `None` to leave it unset.
     pub(super) fn limit_for(&self, dir: &Path) -> Option<u64> {
         if self.configured.is_some() {
@@ -108,7 +102,7 @@ mod tests {
             let settings = MemorySettings {
                 configured,
                 derived,
-                ..MemorySettings::UNLIMITED
+                oom_kills: || 0,
             };
             let limits = [&new, &old].map(|dir| settings.limit_for(dir.path()));
             assert_eq!(limits, expected, "{settings:?}");

@@ -20,7 +20,7 @@ use tokio::time::{self, Instant};
 
 use super::data_dir::{DataDir, failed_at, write_pid};
 use super::{EmbeddedError, aof};
-use crate::text_file;
+use claimlock_common::text_file;
 
 const LOG: &str = "redis.log";
 const MAX_LOG_BYTES: u64 = 1 << 20;

@@ -4,16 +4,16 @@ use super::leases::release_call;
 use super::round::{Call, Commit, Round};
 use super::vote::{Grant, Kind, Vote, agreed, count, current, loss_reason};
 use super::{Quorum, validity, without_drift};
-use crate::domain::duration::Millis;
-use crate::domain::failure::{Failure, InvalidValue, Violations};
-use crate::domain::lease::LossReason;
-use crate::domain::lock::{AcquireLock, AcquireOutcome, Acquired, Held, LockMode};
-use crate::domain::name::LockId;
-use crate::domain::token::{LockToken, Nonce};
 use crate::store::leases::MAX_RETRY_AFTER;
 use crate::store::{
     Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter, scripts, unavailable,
 };
+use claimlock_domain::duration::Millis;
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::lock::{AcquireLock, AcquireOutcome, Acquired, Held, LockMode};
+use claimlock_domain::name::LockId;
+use claimlock_domain::token::{LockToken, Nonce};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -4,15 +4,15 @@ use super::Quorum;
 use super::leases::{lease_call, release_call};
 use super::round::Call;
 use super::vote::{Grant, Vote, agreed, count, current, loss_reason};
-use crate::domain::failure::Failure;
-use crate::domain::lease::LossReason;
-use crate::domain::lock::{
-    ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo, ReleaseOutcome, WaiterInfo,
-};
-use crate::domain::name::LockId;
-use crate::domain::page::{Page, Position};
 use crate::store::lock_views::{WAITERS_SHOWN, waiters};
 use crate::store::{keys, scripts, unavailable};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::lock::{
+    ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo, ReleaseOutcome, WaiterInfo,
+};
+use claimlock_domain::name::LockId;
+use claimlock_domain::page::{Page, Position};
 use futures_util::future::{select_ok, try_join_all};
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};

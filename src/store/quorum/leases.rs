@@ -3,12 +3,12 @@
 use super::round::{Call, Commit, Round};
 use super::vote::{Grant, Kind, Vote, agreed, count, loss_reason};
 use super::{Quorum, validity, without_drift};
-use crate::domain::failure::Failure;
-use crate::domain::lease::{LossReason, RenewOutcome};
-use crate::domain::lock::{ReleaseLock, ReleaseOutcome, RenewLock};
-use crate::domain::name::LockId;
-use crate::domain::token::LockToken;
 use crate::store::{LeaseStatus, StreamRequest, scripts};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::{LossReason, RenewOutcome};
+use claimlock_domain::lock::{ReleaseLock, ReleaseOutcome, RenewLock};
+use claimlock_domain::name::LockId;
+use claimlock_domain::token::LockToken;
 use std::time::{Duration, Instant};
 
 /// A call of `lua/quorum_lease.lua`. `lease` is in microseconds.

@@ -1,14 +1,14 @@
 //! One member of the quorum, and its marker (`lua/quorum_member.lua`).
 
 use super::DRIFT_DIVISOR;
-use crate::domain::encryption::Encryptor;
-use crate::domain::failure::Failure;
 use crate::metrics::{Metrics, TenantLimit};
 use crate::store::connector::Connector;
 use crate::store::retry::until;
 use crate::store::{
     BadUrl, ConnectOptions, Store, StoreSettings, keys, memory, scripts, unavailable,
 };
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::failure::Failure;
 use redis::Script;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

@@ -2,10 +2,10 @@
 
 use super::Quorum;
 use super::member::{Action, Marker, Member, MemberState};
-use crate::domain::duration::{Millis, Retention};
-use crate::log_throttle::health::HealthLog;
 use crate::metrics::{Metrics, TenantLimit};
 use crate::store::{BadUrl, ConnectOptions, StoreSettings, WATCH_LOG_TARGET};
+use claimlock_common::log_throttle::health::HealthLog;
+use claimlock_domain::duration::{Millis, Retention};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -42,7 +42,7 @@ impl Quorum {
     ) -> Result<Vec<(String, MemberState)>, BadUrl> {
         let settings = StoreSettings {
             connections: 1,
-            calls_at_once: 1,
+            batch_size: 1,
             timeout,
             memory: Millis::default(),
             max_retention: Retention::largest(Millis::default()).into(),

@@ -8,9 +8,9 @@
 use super::Quorum;
 use super::round::{Call, Commit};
 use super::vote::{Grant, Vote, count, loss_reason};
-use crate::domain::lease::LossReason;
-use crate::domain::name::LockId;
 use crate::store::scripts;
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::name::LockId;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 

@@ -5,13 +5,13 @@
 
 use super::Quorum;
 use super::vote::{Grant, Vote};
-use crate::domain::failure::Failure;
-use crate::domain::name::LockId;
 use crate::store::arguments::Arguments;
 use crate::store::keys::{self, Keys};
 use crate::store::reply::Reply;
 use crate::store::scripts::{self, Lua};
 use crate::store::{StreamRequest, unavailable};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::name::LockId;
 use futures_util::future::{BoxFuture, join_all};
 use std::future::poll_fn;
 use std::sync::{Arc, Once};

@@ -1,9 +1,9 @@
 //! A member's reply to a lock script, as `lua/shared/quorum_record.lua` packs it.
 
-use crate::domain::failure::Failure;
-use crate::domain::lease::LossReason;
-use crate::domain::lock::{HolderInfo, LockMode};
 use crate::store::reply::{Reply, internal_error};
+use claimlock_domain::failure::Failure;
+use claimlock_domain::lease::LossReason;
+use claimlock_domain::lock::{HolderInfo, LockMode};
 use std::ffi::CStr;
 use std::time::Duration;
 

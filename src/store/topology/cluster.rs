@@ -17,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use redis::ConnectionAddr;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
-pub(in crate::store) use view::{View, no_address, query};
+pub(crate) use view::{View, no_address, query};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Limits the polls that redirects trigger.

@@ -8,11 +8,11 @@ use super::Layout;
 use super::node::Node;
 use super::server::ServerId;
 use super::slots::{SlotSet, slot_of};
-use crate::domain::page::Position;
 use crate::store::commands;
 use crate::store::pool::Connection;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use claimlock_domain::page::Position;
 use rand::seq::IteratorRandom as _;
 use redis::RedisResult;
 use serde::{Deserialize, Serialize};
@@ -20,8 +20,7 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-/// Marks the entry of `Position::found` that holds the cursor's context. Version 0.1.0 skips it as
-/// a foreign key, so page tokens work across a rolling upgrade.
+/// Marks the entry of `Position::found` that holds the cursor's context.
 const CONTEXT_PREFIX: char = '@';
 
 /// Where a scan of the whole store continues.

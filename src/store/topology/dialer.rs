@@ -2,12 +2,11 @@
 
 use super::server::{Lineage, Server, ServerId};
 use super::signals::Signals;
-use crate::domain::clock::Clock;
 use crate::store::capabilities::Capabilities;
 use crate::store::commands::{self, Hello, info_field, query_all};
-use crate::store::connector::Connector;
-use crate::store::connector::MultiplexedConnection;
+use crate::store::connector::{Connector, MultiplexedConnection};
 use crate::store::keys;
+use claimlock_domain::clock::Clock;
 use redis::{ConnectionAddr, RedisResult, Script, Value};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

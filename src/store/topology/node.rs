@@ -2,11 +2,11 @@
 
 use super::dialer::Dialer;
 use crate::admission::Admission;
-use crate::domain::failure::Tier;
 use crate::store::StoreSettings;
 use crate::store::memory::MemoryState;
 use crate::store::pool::{Connection, Pool};
 use crate::store::replication::Acks;
+use claimlock_domain::failure::Tier;
 use redis::ConnectionAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};

@@ -11,11 +11,11 @@ use crate::store::connector::{Connector, MultiplexedConnection};
 use crate::store::pool::{connect_timeout, max_connect_timeout};
 use crate::store::{commands, keys};
 use choice::Choice;
-pub(in crate::store) use choice::first_choice;
+pub(crate) use choice::first_choice;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use redis::{ConnectionAddr, RedisResult};
-pub(in crate::store) use report::{Report, query};
+pub(crate) use report::{Report, query};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! The identity and state of one run of a Redis process.
 
-use crate::domain::clock::Clock;
 use crate::store::capabilities::Capabilities;
 use crate::store::commands::info_field;
+use claimlock_domain::clock::Clock;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -52,7 +52,7 @@ impl Lineage {
 }
 
 /// State that is valid for one run of a Redis process.
-pub(in crate::store) struct Server {
+pub(crate) struct Server {
     pub(super) id: ServerId,
     pub(in crate::store) clock: Clock,
     /// Incremented to replace all connections to the server.

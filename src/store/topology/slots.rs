@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 
-pub(in crate::store) type SlotRange = RangeInclusive<u16>;
+pub(crate) type SlotRange = RangeInclusive<u16>;
 
 const COUNT: u16 = 16384;
-pub(in crate::store) const ALL: SlotRange = 0..=COUNT - 1;
+pub(crate) const ALL: SlotRange = 0..=COUNT - 1;
 
 /// The slot of a key: the checksum of its hash tag, or of the whole key if it has none.
-pub(in crate::store) fn slot_of(key: &str) -> u16 {
+pub(crate) fn slot_of(key: &str) -> u16 {
     let tag = key
         .split_once('{')
         .and_then(|(_, rest)| Some(rest.split_once('}')?.0))

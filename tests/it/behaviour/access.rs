@@ -19,9 +19,9 @@ use crate::support::requests::*;
 use crate::support::service::{Admin, Coordination, Service, health, patient};
 use crate::support::stream::{Expect as _, Stream, claim_ref, detach, in_tenant, keep, lock_ref};
 use crate::support::{Backend, Fixture, Stores, behaviour, eventually};
-use claimlock::config::Settings;
-use claimlock::domain::tls::ClientCertificates;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::*;
+use claimlock_common::tls::ClientCertificates;
 use serde_json::json;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -41,8 +41,8 @@ async fn start(backend: Backend, file: &CredentialsFile) -> (Fixture, Clients) {
     (f, clients)
 }
 
-fn settings(file: &CredentialsFile) -> Settings {
-    Settings {
+fn settings(file: &CredentialsFile) -> Config {
+    Config {
         credentials_file: Some(file.path()),
         ..patient()
     }
@@ -62,7 +62,7 @@ async fn serve_mtls(stores: &Stores, file: &CredentialsFile, dir: &Path) -> (Ser
     )
     .tls;
     let server = stores
-        .serve(Settings {
+        .serve(Config {
             tls,
             ..settings(file)
         })

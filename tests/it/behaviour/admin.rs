@@ -12,5 +12,5 @@ use crate::support::expect::*;
 use crate::support::requests::*;
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, behaviour, calls};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::time::Duration;

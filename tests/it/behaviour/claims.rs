@@ -19,6 +19,6 @@ use crate::support::outcome::{FIRST, assert_about, micros};
 use crate::support::requests::*;
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, behaviour};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::*;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use crate::support::requests::{acquire, claim, complete, release};
 use crate::support::service::{Coordination, counting_client, health, patient};
 use crate::support::stream::{Stream, assert_draining};
 use crate::support::{BOUND, Backend, Fixture, behaviour, eventually};
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use claimlock_client::{Attempt, Client, Request};
 use futures_util::future::join_all;
 use std::error::Error as _;
@@ -24,15 +24,15 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 /// A grace period that no test outlasts.
-fn graceful() -> Settings {
-    Settings {
+fn graceful() -> Config {
+    Config {
         drain_grace: 10 * BOUND,
         ..patient()
     }
 }
 
-fn max_age(millis: u64) -> Settings {
-    Settings {
+fn max_age(millis: u64) -> Config {
+    Config {
         max_connection_age: Some(Duration::from_millis(millis)),
         ..graceful()
     }

@@ -17,8 +17,8 @@ use crate::support::program::Program;
 use crate::support::requests::{acquire, release};
 use crate::support::service::{Coordination, Service, assert_absent, patient};
 use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::AcquireLockRequest;
+use claimlock::testing::Config;
+use claimlock_client::proto::AcquireLockRequest;
 use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -112,7 +112,7 @@ impl TwoInstances {
         Self::on(Stores::start(backend).await, patient()).await
     }
 
-    async fn on(stores: Stores, settings: Settings) -> Self {
+    async fn on(stores: Stores, settings: Config) -> Self {
         let fixture = Fixture::on(stores, settings.clone()).await;
         let second = fixture.serve(settings).await;
         // On a cluster, the first call waits for a connection to the shard, which can outlast a short store timeout.

@@ -14,7 +14,7 @@ use crate::support::outcome::assert_about;
 use crate::support::redis::Dump;
 use crate::support::requests::to_millis;
 use crate::support::{Backend, Fixture};
-use claimlock_client::internal::proto::LockHolder;
+use claimlock_client::proto::LockHolder;
 use std::time::Duration;
 
 const LEASE: Duration = secs(100);

@@ -9,7 +9,7 @@ use crate::support::outcome::FIRST;
 use crate::support::requests::{acquire, claim, complete};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, behaviour};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 

@@ -13,17 +13,17 @@ use crate::support::requests::*;
 use crate::support::service::patient;
 use crate::support::stream::{Expect as _, Stream, claim_ref, detach, keep};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
-use claimlock::config::Settings;
-use claimlock::domain::name::Tenant;
-use claimlock::domain::quota::Quota;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::*;
+use claimlock_domain::name::Tenant;
+use claimlock_domain::quota::Quota;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 /// Settings with a quota for the default tenant, and none for others.
-fn limit(set: impl FnOnce(&mut Quota)) -> Settings {
+fn limit(set: impl FnOnce(&mut Quota)) -> Config {
     let mut settings = patient();
     let tenant = Tenant::parse("default".to_owned()).unwrap();
     set(settings.quotas.tenants.entry(tenant).or_default());
@@ -68,7 +68,7 @@ impl<'a> Caller<'a> {
 }
 
 /// Runs a scenario on two fixtures concurrently: with unary calls, and with a Pipeline.
-async fn both_ways(backend: Backend, settings: Settings, run: impl AsyncFn(&Fixture, &Caller)) {
+async fn both_ways(backend: Backend, settings: Config, run: impl AsyncFn(&Fixture, &Caller)) {
     let run = async |pipelined| {
         let f = Fixture::with(backend, settings.clone()).await;
         run(&f, &Caller::new(&f, pipelined).await).await;

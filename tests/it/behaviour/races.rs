@@ -11,7 +11,7 @@ use crate::support::redis::RedisOptions;
 use crate::support::requests::*;
 use crate::support::service::{Coordination, Service, patient, unbatched};
 use crate::support::{Backend, Fixture, Outcome, Stores, behaviour, eventually};
-use claimlock_client::internal::proto::{Claimed, LockMode};
+use claimlock_client::proto::{Claimed, LockMode};
 use futures_util::future::join_all;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;

@@ -9,8 +9,8 @@ use crate::support::outcome::Request;
 use crate::support::requests::{claim, complete};
 use crate::support::service::{Coordination, patient};
 use crate::support::{Backend, Fixture, behaviour, calls};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::*;
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -127,7 +127,7 @@ async fn default_size_limits(f: &mut Fixture) {
 
 #[behaviour(claims)]
 async fn configured_size_limits(backend: Backend) {
-    let settings = Settings {
+    let settings = Config {
         max_response_body: 10,
         max_response_headers: 4,
         ..patient()

@@ -9,17 +9,17 @@ use crate::support::postgres::connect;
 use crate::support::requests::{claim, complete, token};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, behaviour, eventually};
-use claimlock::config::Settings;
-use claimlock::domain::duration::{Millis, Retention};
-use claimlock::domain::limits::TenantRetention;
-use claimlock::domain::name::Tenant;
+use claimlock::testing::Config;
+use claimlock_domain::duration::{Millis, Retention};
+use claimlock_domain::limits::TenantRetention;
+use claimlock_domain::name::Tenant;
 
 /// The default tenant may retain keys for an hour and responses for a minute.
 async fn start(backend: Backend) -> Fixture {
     let tenant = Tenant::parse("default".to_owned()).unwrap();
     let limit = |time| Some(Retention::largest(Millis::rounded_up(time)));
     let (key, response) = (limit(HOUR), limit(MINUTE));
-    let settings = Settings {
+    let settings = Config {
         tenants: [(tenant, TenantRetention { key, response })].into(),
         ..patient()
     };

@@ -13,7 +13,7 @@ use crate::support::requests::*;
 use crate::support::service::{Service, patient};
 use crate::support::shell::{RunOutput, Shell};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
-use claimlock_client::internal::proto::{ClaimRequest, ClaimState};
+use claimlock_client::proto::{ClaimRequest, ClaimState};
 use serde_json::Value;
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use crate::support::leases::{hold_claim, hold_lock, long_claim};
 use crate::support::reflection::{Value, message, methods};
 use crate::support::requests::{complete, millis, share};
 use crate::support::{Backend, Fixture, behaviour};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::collections::BTreeSet;
 
 /// A value of one field, to be appended to an otherwise valid request.

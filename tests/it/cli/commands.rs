@@ -24,7 +24,7 @@ use crate::support::shell::{
     Process, RunOutput, Shell, assert_contains, run, run_with_stdin, wait_for_exit,
 };
 use crate::support::{Backend, Fixture, eventually};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::SocketAddr;

@@ -1,9 +1,11 @@
-//! What format 6 stores about a ledger's failover: the digest of Redis's processes in the cache marker, and `both` records.
+//! What is stored about a ledger's failover: the digest of Redis's processes in the cache marker, and data loss records.
 
 use super::Stores;
 use crate::support::eventually;
+use crate::support::failures::error_details;
 use crate::support::postgres::Postgres;
 use crate::support::program::Program;
+use crate::support::requests::claim;
 use crate::support::shell::Shell;
 
 pub const FLAGS: &[&str] = &[
@@ -31,7 +33,7 @@ pub async fn promote_standby(
     server
 }
 
-async fn wait_for_timeline(postgres: &Postgres, id: i64) {
+pub async fn wait_for_timeline(postgres: &Postgres, id: i64) {
     let sql = postgres.connect("postgres").await;
     let query = "SELECT FROM claimlock.timeline
         WHERE timeline_id = $1 AND failover IS NULL AND cache_marker IS NOT NULL";
@@ -39,6 +41,12 @@ async fn wait_for_timeline(postgres: &Postgres, id: i64) {
         sql.query_one(query, &[&id]).await.ok()
     })
     .await;
+}
+
+pub async fn assert_refuses(server: &Program) {
+    let result = server.coordination().await.claim(claim("new", "a")).await;
+    let error = error_details(&result.unwrap_err());
+    assert_eq!(error.reason, "DATA_LOSS_UNACKNOWLEDGED");
 }
 
 /// The kind of each unacknowledged loss.

@@ -1,47 +1,25 @@
-//! Snapshots of Redis, the ledger and quorum members that the released binaries wrote.
-//!
-//! They are restored into servers whose clocks are set to the time of the snapshot, so they never expire.
+//! Today's server reads the snapshots that the released binaries wrote.
 
-use super::{BACKENDS, Backend, RECORD_LOSS, ROOT, Release, Saved, Stores, Variant};
-use super::{V1, V2, V3, V4, V5, V6, compression, failover};
-use super::{read, start_redis, wait_for_queue, write};
+use super::snapshot::Restored;
+use super::{BACKENDS, Backend, RECORD_LOSS, Release, Variant, WITHOUT_QUORUM};
+use super::{V1, V2, V3, V4, V5, V6, V7, client, failover, read};
 use crate::support::client_ext::ClientExt as _;
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
-use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
+use crate::support::postgres::ledger_settings;
 use crate::support::program::{FILE, Program};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, claim, millis, release};
-use crate::support::responses::{acquired, held, released, replay};
+use crate::support::requests::{acquire, claim, millis, release, response};
+use crate::support::responses::{acquired, claimed, held, released, replay};
 use crate::support::shell::Shell;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use claimlock_client::internal::proto::AcquireLockRequest;
+use claimlock_client::proto::AcquireLockRequest;
 use claimlock_client::proto::ListLockWaitersRequest;
-use flate2::{Compression, read::GzDecoder, write::GzEncoder};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Seek as _, Write as _};
-use std::process::Command;
-use std::time::UNIX_EPOCH;
+use claimlock_client::{Acquisition, Lock};
+use std::fs;
 
-const QUEUED: &str = "queued";
+/// The lock for which [`waiter`] waits in each snapshot of the states.
+pub const QUEUED: &str = "queued";
 /// The loss that `RECORD_LOSS` names.
 const LOSS_ID: &str = "6174542d7efd";
-
-/// The base64 DUMP and the PEXPIRETIME of each key.
-type Keys = BTreeMap<String, (String, i64)>;
-
-#[derive(Serialize, Deserialize)]
-struct Snapshot {
-    /// Unix time in seconds.
-    taken_at: f64,
-    saved: Saved,
-    redis: Keys,
-    /// By member name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    members: BTreeMap<String, Keys>,
-}
 
 impl Variant {
     /// Version 5 changed neither encryption nor the quorum, and version 6 changed only the ledger.
@@ -52,245 +30,13 @@ impl Variant {
             _ => true,
         }
     }
-
-    fn path(self, extension: &str) -> String {
-        let suffix = if self.encrypted { "-encrypted" } else { "" };
-        let name = format!("{:?}{suffix}.{extension}", self.backend).to_lowercase();
-        match self.release.format {
-            1 => format!("{ROOT}/tests/compat/fixtures/{name}"),
-            format => format!("{ROOT}/tests/compat/v{format}/fixtures/{name}.gz"),
-        }
-    }
 }
 
-fn save(path: &str, bytes: &[u8]) {
-    let mut file = File::create(path).unwrap();
-    if path.ends_with(".gz") {
-        let mut encoder = GzEncoder::new(file, Compression::best());
-        encoder.write_all(bytes).unwrap();
-        encoder.finish().unwrap();
-    } else {
-        file.write_all(bytes).unwrap();
-    }
-}
-
-fn open(path: &str) -> File {
-    let file = File::open(path).unwrap();
-    if !path.ends_with(".gz") {
-        return file;
-    }
-    let mut plain = tempfile::tempfile().unwrap();
-    io::copy(&mut GzDecoder::new(file), &mut plain).unwrap();
-    plain.rewind().unwrap();
-    plain
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "server clocks are set as offsets from the wall clock"
-)]
-fn now() -> f64 {
-    UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
-}
-
-fn waiter() -> AcquireLockRequest {
+pub fn waiter() -> AcquireLockRequest {
     AcquireLockRequest {
         wait: millis(30_000),
         ..acquire(QUEUED, "waiter")
     }
-}
-
-fn member_name(member: &RedisServer) -> String {
-    member.socket_path().display().to_string()
-}
-
-async fn dump(redis: &RedisServer) -> Keys {
-    let mut connection = redis.connect().await;
-    let mut dump = Keys::new();
-    for key in redis.list("KEYS *").await {
-        let mut read = redis::pipe();
-        read.cmd("DUMP").arg(&key).cmd("PEXPIRETIME").arg(&key);
-        let (value, expiry): (Option<Vec<u8>>, i64) =
-            read.query_async(&mut connection).await.unwrap();
-        dump.extend(value.map(|value| (key, (BASE64_STANDARD.encode(value), expiry))));
-    }
-    dump
-}
-
-#[tokio::test]
-#[ignore = "rewrites the fixtures: make compat-fixtures"]
-async fn record() {
-    for release in Release::selected() {
-        for variant in release.variants(BACKENDS).filter(Variant::has_fixture) {
-            record_states(variant).await;
-        }
-        if matches!(release, V2 | V3 | V4) {
-            record_clients(release).await;
-        }
-    }
-}
-
-async fn record_states(variant: Variant) {
-    let mut postgres = Postgres::start().await;
-    let ledger_url = (variant.backend == Backend::Ledger).then(|| postgres.url("postgres"));
-    let mut stores = Stores::start(variant, ledger_url).await;
-    let flags = match variant.release {
-        V3 => compression::FLAGS,
-        V4 | V5 => RECORD_LOSS,
-        _ => &[],
-    };
-    let binary = variant.release.binary();
-    let server = match variant.release {
-        V6 => failover::promote_standby(&mut stores, &mut postgres, [&binary; 2], true).await,
-        _ => stores.serve_with(&binary, flags).await,
-    };
-    let saved = write(&server, variant.recorded_groups()).await;
-    if let Some(url) = &stores.ledger_url {
-        let output = program("pg_dump").args(["--format=custom", url]).output();
-        let output = output.unwrap();
-        assert!(output.status.success(), "{output:?}");
-        save(&variant.path("pgdump"), &output.stdout);
-    }
-    let mut client = server.coordination().await;
-    acquired(client.acquire_lock(acquire(QUEUED, "holder")).await);
-    tokio::spawn(async move { client.acquire_lock(waiter()).await });
-    wait_for_queue(&server, QUEUED, 1).await;
-    let mut members = BTreeMap::new();
-    for member in &stores.members {
-        members.insert(member_name(member), dump(member).await);
-    }
-    let snapshot = Snapshot {
-        redis: dump(&stores.redis).await,
-        taken_at: now(),
-        saved,
-        members,
-    };
-    let json = serde_json::to_string_pretty(&snapshot).unwrap() + "\n";
-    save(&variant.path("json"), json.as_bytes());
-}
-
-/// Records the keys that a release's programs store with its clients.
-async fn record_clients(release: Release) {
-    // The client tests restore them without moving the clock, so they must not have expired.
-    const YEAR_2100: f64 = 4_102_444_800.0;
-    let redis = start_redis().await;
-    redis.set_clock_offset(YEAR_2100 - now());
-    let flags = ["--redis-url", &redis.url(), "--store-timeout=10s"];
-    let server = Program::serve_binary(&release.binary(), &flags).await;
-    let Release { format, commit } = release;
-    let clients = format!("{ROOT}/target/released/{commit}/source/clients");
-    let names: &[&str] = match release {
-        // tests/system/effects/test_released_rows.py records the clients' rows.
-        V4 => &["gateway"],
-        _ => &["go", "java", "python", "typescript", "gateway"],
-    };
-    for &name in names {
-        run(Command::new(format!("{ROOT}/tests/compat/run.sh"))
-            .arg(format.to_string())
-            .args([name, &clients])
-            .env("RECORD", "1")
-            .env("CLAIMLOCK_BIN", release.binary())
-            .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc)));
-    }
-    let mut keys = dump(&redis).await;
-    keys.retain(|key, _| key.starts_with("cl:c:") && key.contains("stored-"));
-    let path = format!("{ROOT}/tests/compat/v{format}/fixtures/clients.json.gz");
-    save(&path, &serde_json::to_vec_pretty(&keys).unwrap());
-}
-
-/// A variant's stores, with only the ledger restored so far.
-struct Restored {
-    stores: Stores,
-    postgres: Option<Postgres>,
-    snapshot: Snapshot,
-}
-
-impl Restored {
-    async fn start(variant: Variant) -> Self {
-        let json = io::read_to_string(open(&variant.path("json"))).unwrap();
-        let snapshot: Snapshot = serde_json::from_str(&json).unwrap();
-        let postgres = match variant.backend {
-            Backend::Ledger => Some(restore_ledger(variant).await),
-            _ => None,
-        };
-        let ledger_url = postgres.as_ref().map(|postgres| postgres.url("postgres"));
-        let this = Self {
-            stores: Stores::start(variant, ledger_url).await,
-            postgres,
-            snapshot,
-        };
-        this.reset_clocks();
-        this
-    }
-
-    async fn plain_ledger(release: Release) -> Self {
-        Self::start(release.variants(&[Backend::Ledger]).next().unwrap()).await
-    }
-
-    fn reset_clocks(&self) {
-        let offset = self.snapshot.taken_at - now();
-        for (redis, _) in self.servers() {
-            redis.set_clock_offset(offset);
-        }
-        if let Some(postgres) = &self.postgres {
-            postgres.set_clock_offset(offset);
-        }
-    }
-
-    fn servers(&self) -> impl Iterator<Item = (&RedisServer, &Keys)> {
-        let members = self.stores.members.iter();
-        let members = members.zip(self.snapshot.members.values());
-        members.chain([(&self.stores.redis, &self.snapshot.redis)])
-    }
-
-    async fn restore_keys(&self, is_wanted: impl Fn(&str) -> bool) {
-        for (redis, keys) in self.servers() {
-            let mut restore = redis::pipe();
-            restore.cmd("PING");
-            for (key, (value, expiry)) in keys.iter().filter(|(key, _)| is_wanted(key)) {
-                let value = BASE64_STANDARD.decode(value).unwrap();
-                let expiry = expiry.max(&0);
-                restore.cmd("RESTORE").arg((key, expiry, value, "ABSTTL"));
-            }
-            let mut connection = redis.connect().await;
-            restore.exec_async(&mut connection).await.unwrap();
-        }
-    }
-
-    /// Gives the markers the new members' names and run IDs, as if the members had never restarted.
-    async fn adopt_markers(&self) {
-        let members = &self.stores.members;
-        for member in members {
-            let mut settings: String = member.query("HGET cl:q settings").await;
-            for (old, new) in self.snapshot.members.keys().zip(members) {
-                settings = settings.replace(old, &member_name(new));
-            }
-            let info: redis::InfoDict = member.query("INFO server").await;
-            let run_id: String = info.get("run_id").unwrap();
-            redis::cmd("HSET")
-                .arg(("cl:q", "settings", settings, "run_id", run_id))
-                .exec_async(&mut member.connect().await)
-                .await
-                .unwrap();
-        }
-    }
-}
-
-async fn restore_ledger(variant: Variant) -> Postgres {
-    let postgres = Postgres::with(PostgresOptions {
-        movable_clock: true,
-        ..PostgresOptions::default()
-    })
-    .await;
-    // Roles are not part of a database dump.
-    let sql = postgres.connect("postgres").await;
-    sql.batch_execute("CREATE ROLE claimlock_application")
-        .await
-        .unwrap();
-    run(program("pg_restore")
-        .args(["--dbname", &postgres.url("postgres")])
-        .stdin(open(&variant.path("pgdump"))));
-    postgres
 }
 
 #[tokio::test]
@@ -323,13 +69,18 @@ async fn v6_is_readable() {
     read_everything(V6).await;
 }
 
+#[tokio::test]
+async fn v7_is_readable() {
+    read_everything(V7).await;
+}
+
 async fn read_everything(version: Release) {
     for variant in version.variants(BACKENDS).filter(Variant::has_fixture) {
         let restored = Restored::start(variant).await;
         restored.restore_keys(|key| !key.contains(QUEUED)).await;
         restored.adopt_markers().await;
         let server = restored.stores.serve(FILE).await;
-        read(&server, variant.recorded_groups(), &restored.snapshot.saved).await;
+        read(&server, &variant.groups(), &restored.snapshot.saved).await;
 
         // A queue position lasts 3 s without a heartbeat, which the server's start could outlast.
         let mut client = server.coordination().await;
@@ -342,7 +93,7 @@ async fn read_everything(version: Release) {
             ..Default::default()
         };
         let listed = super::client(&server).list_lock_waiters(request).await;
-        let name = (version.format >= 3).then(|| waiter().holder);
+        let name = (version >= V3).then(|| waiter().holder);
         assert_eq!(listed.unwrap().waiters[0].holder, name.unwrap_or_default());
         released(client.release_lock(release(QUEUED, "holder")).await);
         // A quorum's queue is not strictly FIFO.
@@ -363,8 +114,13 @@ async fn v2_survives_redis_data_loss() {
     read_without_redis(V2).await;
 }
 
+#[tokio::test]
+async fn v7_survives_redis_data_loss() {
+    read_without_redis(V7).await;
+}
+
 async fn read_without_redis(release: Release) {
-    for variant in release.variants(&[Backend::Redis, Backend::Ledger]) {
+    for variant in release.variants(WITHOUT_QUORUM) {
         let restored = Restored::start(variant).await;
         let server = restored.stores.serve(FILE).await;
         let groups: &[&str] = match variant.backend {
@@ -377,7 +133,7 @@ async fn read_without_redis(release: Release) {
 
 #[tokio::test]
 async fn v3_marker_reveals_data_loss() {
-    let restored = Restored::start(V3.variants(&[Backend::Redis]).next().unwrap()).await;
+    let restored = Restored::start(V3.plain(Backend::Redis)).await;
     restored.restore_keys(|_| true).await;
     let redis = &restored.stores.redis;
     let marker = redis.list("KEYS cl:m{*").await.remove(0);
@@ -399,7 +155,7 @@ async fn v3_marker_reveals_data_loss() {
 #[tokio::test]
 async fn v4_data_loss_stays_on_record() {
     for (backend, store) in [(Backend::Redis, "redis"), (Backend::Ledger, "cache")] {
-        let restored = Restored::start(V4.variants(&[backend]).next().unwrap()).await;
+        let restored = Restored::start(V4.plain(backend)).await;
         // With a ledger, the record must come from its table.
         let is_wanted = |key: &str| backend == Backend::Redis || key != "cl:m:losses";
         restored.restore_keys(is_wanted).await;
@@ -413,8 +169,8 @@ async fn v4_data_loss_stays_on_record() {
 /// Version 4 wrote no tombstone, so it is the control.
 #[tokio::test]
 async fn v5_tombstone_outlasts_its_loss() {
-    for version in [V4, V5] {
-        let restored = Restored::start(version.variants(&[Backend::Redis]).next().unwrap()).await;
+    for version in [V4, V5, V7] {
+        let restored = Restored::start(version.plain(Backend::Redis)).await;
         restored.restore_keys(|_| true).await;
         let expire = format!("HDEL cl:m:losses {LOSS_ID}");
         assert!(restored.stores.redis.query::<bool>(&expire).await);
@@ -426,7 +182,7 @@ async fn v5_tombstone_outlasts_its_loss() {
 
 #[tokio::test]
 async fn v6_possible_loss_is_reported_without_a_refusal() {
-    let restored = Restored::plain_ledger(V6).await;
+    let restored = Restored::start(V6.plain(Backend::Ledger)).await;
     restored.restore_keys(|_| true).await;
     let server = restored.stores.serve_with(FILE, failover::FLAGS).await;
     assert_eq!(failover::losses(&server).await, ["both"]);
@@ -439,7 +195,7 @@ async fn v6_possible_loss_is_reported_without_a_refusal() {
 async fn v2_cache_entries_are_used() {
     // Written after the last resolution, which invalidates all earlier entries.
     const KEY: &str = "response expired";
-    let restored = Restored::plain_ledger(V2).await;
+    let restored = Restored::start(V2.plain(Backend::Ledger)).await;
     restored.restore_keys(|_| true).await;
     let postgres = restored.postgres.as_ref().unwrap();
     let sql = postgres.connect("postgres").await;
@@ -453,11 +209,11 @@ async fn v2_cache_entries_are_used() {
 
 #[tokio::test]
 async fn v1_grants_suffice_to_resolve_claims() {
-    let mut restored = Restored::plain_ledger(V1).await;
+    let mut restored = Restored::start(V1.plain(Backend::Ledger)).await;
     let postgres = restored.postgres.take().unwrap();
     crate::support::postgres::create_worker(&postgres.connect("postgres").await, "worker").await;
     let url = postgres.url("postgres");
-    let schema = claimlock::ledger::Schema::at(&ledger_settings(&url)).unwrap();
+    let schema = claimlock::testing::Schema::at(&ledger_settings(&url)).unwrap();
     schema.migrate().await.unwrap();
     let flags = [
         "--no-migrate",
@@ -466,12 +222,7 @@ async fn v1_grants_suffice_to_resolve_claims() {
         &url.replace("postgres@", "worker@"),
     ];
     let server = Program::serve(&restored.stores.redis.url(), &flags).await;
-    let count = eventually("a complete check", async || {
-        let scrape = Scrape::at(server.http).await;
-        let is_complete = scrape.value("claimlock_uncertain_check_ok") == 1.0;
-        is_complete.then(|| scrape.value("claimlock_uncertain_claims"))
-    })
-    .await;
+    let count = count_uncertain(&server).await;
     let shell = Shell::new(server.grpc);
     let list = "claims ls --state uncertain --all-tenants -o json --scan";
     let scanned = shell.run(list, &[]).await.stdout;
@@ -485,4 +236,153 @@ async fn v1_grants_suffice_to_resolve_claims() {
         let output = shell.run(&resolve, &[]).await;
         assert_eq!(output.code, 0, "{output:?}");
     }
+}
+
+/// Version 1 rounded long numbers before it hashed them.
+#[tokio::test]
+async fn v1_long_numbers_match() {
+    for variant in V1.variants(WITHOUT_QUORUM) {
+        let restored = Restored::named(variant, &format!("legacy-{}", variant.name())).await;
+        restored.restore_keys(|_| true).await;
+        let server = restored.stores.serve(FILE).await;
+        read(&server, &["v1 fingerprints"], &restored.snapshot.saved).await;
+    }
+}
+
+#[tokio::test]
+async fn v1_uncertain_claims_are_indexed() {
+    for variant in V1.variants(WITHOUT_QUORUM) {
+        let restored = Restored::named(variant, &format!("legacy-{}", variant.name())).await;
+        let mut keys = restored.snapshot.redis.keys();
+        assert!(!keys.any(|key| key.starts_with("cl:u")), "it has an index");
+        restored.restore_keys(|_| true).await;
+        let server = restored.stores.serve(FILE).await;
+        assert!(count_uncertain(&server).await == 1.0);
+        read(&server, &["v1 open claims"], &restored.snapshot.saved).await;
+    }
+}
+
+/// Versions 1 and 2 could not open a compressed response, so they imported it like an encrypted one.
+#[tokio::test]
+async fn v1_import_of_a_compressed_response_is_replayed() {
+    let restored = Restored::named(V1.plain(Backend::Ledger), "imported").await;
+    let sql = restored
+        .postgres
+        .as_ref()
+        .unwrap()
+        .connect("postgres")
+        .await;
+    let is_sealed = "SELECT FROM claimlock.claims WHERE response_sealed";
+    sql.query_one(is_sealed, &[]).await.unwrap();
+    let server = restored.stores.serve(FILE).await;
+    let replayed = replay(server.coordination().await.claim(claim("k", "b")).await);
+    assert_eq!(
+        replayed.response,
+        Some(response(&b"compressible ".repeat(5000)))
+    );
+}
+
+/// The ledger's marker names a key, and gets a random base if Redis lacks that key, as in the control.
+#[tokio::test]
+async fn cache_marker_is_found() {
+    for (version, has_key) in [(V6, true), (V7, true), (V7, false)] {
+        let restored = Restored::start(version.plain(Backend::Ledger)).await;
+        restored
+            .restore_keys(|key| has_key || !key.starts_with("cl:m:"))
+            .await;
+        let sql = restored
+            .postgres
+            .as_ref()
+            .unwrap()
+            .connect("postgres")
+            .await;
+        let marker = async || {
+            let row = sql.query_one("SELECT cache_marker FROM claimlock.timeline", &[]);
+            row.await.unwrap().get::<_, i64>(0)
+        };
+        let stored = marker().await;
+        let _server = restored.stores.serve(FILE).await;
+        // Its low bits are a digest of the Redis process, or 0 during an outage.
+        let renewed = eventually("a marker for this Redis", async || {
+            Some(marker().await).filter(|&it| it != stored && it as u32 != 0)
+        })
+        .await;
+        let is_successor = (0..4096).contains(&((renewed >> 32) - (stored >> 32)));
+        assert_eq!(
+            is_successor, has_key,
+            "{version:?}: {stored:x}, then {renewed:x}"
+        );
+    }
+}
+
+/// The control has the same record, but its ledger has settled the failover.
+#[tokio::test]
+async fn v7_failover_refuses_claims_until_acknowledged() {
+    for is_control in [false, true] {
+        let mut restored = Restored::named(V7.plain(Backend::Ledger), "failover").await;
+        restored.stores.redis.kill();
+        if is_control {
+            let sql = restored
+                .postgres
+                .as_ref()
+                .unwrap()
+                .connect("postgres")
+                .await;
+            let settle = "UPDATE claimlock.timeline SET failover = NULL";
+            sql.batch_execute(settle).await.unwrap();
+        }
+        let server = restored.stores.serve_with(FILE, failover::FLAGS).await;
+        let (client, shell) = (server.coordination().await, Shell::new(server.grpc));
+        client.assert_replay("paid").await;
+        if !is_control {
+            failover::assert_refuses(&server).await;
+            let loss = shell.exits(0, "data-loss ls -o json").await.json();
+            assert_eq!(loss, restored.snapshot.saved["failover"]["listed"]);
+            let id = loss["id"].as_str().unwrap();
+            shell
+                .exits(0, &format!("data-loss acknowledge {id} --reason r"))
+                .await;
+        }
+        let attempt = async || client.clone().claim(claim("new", "a")).await.ok();
+        claimed(Ok(eventually("a grant", attempt).await));
+    }
+}
+
+/// The conformance suite holds the other clients to the same tickets and hashed names.
+#[tokio::test]
+async fn v7_tickets_are_adopted() {
+    let restored = Restored::named(V7.plain(Backend::Redis), "tickets").await;
+    let server = restored.stores.serve(FILE).await;
+    let (client, tickets) = (client(&server), &restored.snapshot.saved);
+    let adopt = async |name: &str| {
+        let ticket = tickets[name]["ticket"].as_str().unwrap();
+        client.adopt_lock(ticket).await.unwrap()
+    };
+    assert!(
+        adopt("digest:Zoë").await.is_err(),
+        "the control has no lock"
+    );
+    restored.restore_keys(|key| key.starts_with("cl:l:")).await;
+    for (name, saved) in tickets {
+        let acquire = async || client.acquire(&Lock::new(name)).await.unwrap();
+        assert!(matches!(acquire().await, Acquisition::Held(_)), "{name}");
+        let lock = adopt(name).await.unwrap();
+        assert_eq!(saved["fencingToken"], lock.fencing_token().to_string());
+        assert_eq!(saved["ticket"], lock.hand_over().unwrap().unwrap());
+        adopt(name).await.unwrap().release().await.unwrap().unwrap();
+        assert!(
+            matches!(acquire().await, Acquisition::Acquired(_)),
+            "{name}"
+        );
+    }
+}
+
+/// The gauge's value, once the index is complete.
+async fn count_uncertain(server: &Program) -> f64 {
+    eventually("a complete check", async || {
+        let scrape = Scrape::at(server.http).await;
+        let is_complete = scrape.value("claimlock_uncertain_check_ok") == 1.0;
+        is_complete.then(|| scrape.value("claimlock_uncertain_claims"))
+    })
+    .await
 }

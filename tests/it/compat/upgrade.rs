@@ -1,30 +1,26 @@
-//! Upgrades from the released binaries, and servers of two versions on the same stores.
+//! Upgrades from the latest release, rollbacks to it, and its server beside today's on the same stores.
 
-use super::{ALL, BACKENDS, Backend, RECORD_LOSS, Release, Stores, V1, Variant};
-use super::{client, failover, read, wait_for_queue, write};
-use crate::support::BOUND;
+use super::{ALL, BACKENDS, Backend, LATEST, RECORD_LOSS, Stores, Variant, WITHOUT_QUORUM};
+use super::{client, failover, read, released, wait_for_queue, write};
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
 use crate::support::program::{FILE, Program};
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::shell::{Shell, run};
+use crate::support::{BOUND, eventually};
 use claimlock_client::{Acquisition, Idempotency, Lock, Request, Response, WorkError};
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use std::cell::Cell;
 use std::time::Duration;
 
-const WITHOUT_QUORUM: &[Backend] = &[Backend::Redis, Backend::Ledger];
-
 /// Runs `check` in each variant, on a released server and the current one.
 async fn side_by_side(backends: &[Backend], check: impl AsyncFn([&Program; 2], Variant)) {
-    for release in Release::selected() {
-        for variant in release.variants(backends) {
-            let database = Database::empty().await;
-            let ledger_url = (variant.backend == Backend::Ledger).then(|| database.url());
-            let stores = Stores::start(variant, ledger_url).await;
-            let old = stores.serve(&release.binary()).await;
-            check([&old, &stores.serve(FILE).await], variant).await;
-        }
+    for variant in LATEST.variants(backends) {
+        let database = Database::empty().await;
+        let ledger_url = (variant.backend == Backend::Ledger).then(|| database.url());
+        let stores = Stores::start(variant, ledger_url).await;
+        let old = stores.serve(&released("claimlock")).await;
+        check([&old, &stores.serve(FILE).await], variant).await;
     }
 }
 
@@ -73,11 +69,9 @@ async fn old_server_keeps_a_traced_holder() {
 
 #[tokio::test]
 #[ignore = "make test-upgrade"]
-async fn old_reads_or_rejects_compressed() {
-    for release in Release::selected() {
-        for variant in release.variants(WITHOUT_QUORUM) {
-            super::compression::check(variant, &release.binary()).await;
-        }
+async fn old_reads_compressed() {
+    for variant in LATEST.variants(WITHOUT_QUORUM) {
+        super::compression::check(variant, &released("claimlock")).await;
     }
 }
 
@@ -85,42 +79,35 @@ async fn old_reads_or_rejects_compressed() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn markers_keep_their_keys() {
-    use crate::support::eventually;
-    for release in Release::selected().into_iter().filter(|r| r.format >= 3) {
-        let database = Database::empty().await;
-        let variant = release.variants(&[Backend::Ledger]).next().unwrap();
-        let stores = Stores::start(variant, Some(database.url())).await;
-        let mut old = stores.serve(&release.binary()).await;
-        // Since 0.5.0, the ledger also names a random marker, which gets another name if it is lost.
-        // Since 0.6.0, Redis also has it without the digest in its low bits.
-        let mut random = Vec::new();
-        if release.format >= 5 {
-            let sql = database.connect().await;
-            let marker = eventually("the random marker", async || {
-                let query = "SELECT cache_marker FROM claimlock.timeline";
-                let row = sql.query_one(query, &[]).await.ok()?;
-                row.get::<_, Option<i64>>(0)
-            })
-            .await;
-            random.extend([marker, marker & !i64::from(u32::MAX)].map(|id| format!("cl:m:{id}")));
-        }
-        // Since 0.4.0, a ledger has two fixed markers.
-        let expected = if release.format >= 4 { 3 } else { 2 };
-        let markers = eventually("all markers", async || {
-            let mut keys = stores.redis.list("KEYS cl:m*").await;
-            keys.retain(|key| !random.contains(key));
-            (keys.len() == expected).then(|| keys.join(" "))
-        })
-        .await;
-        old.terminate().await;
-        stores.redis.run(&format!("DEL {markers}")).await;
-        let _new = stores.serve(FILE).await;
-        eventually("the same markers", async || {
-            let count: usize = stores.redis.query(&format!("EXISTS {markers}")).await;
-            (count == expected).then_some(())
-        })
-        .await;
-    }
+    let database = Database::empty().await;
+    let stores = Stores::start(LATEST.plain(Backend::Ledger), Some(database.url())).await;
+    let mut old = stores.serve(&released("claimlock")).await;
+    // The ledger also names a random marker, which gets another name if it is lost.
+    // Redis has it with and without the digest in its low bits.
+    let sql = database.connect().await;
+    let marker = eventually("the random marker", async || {
+        let query = "SELECT cache_marker FROM claimlock.timeline";
+        let row = sql.query_one(query, &[]).await.ok()?;
+        row.get::<_, Option<i64>>(0)
+    })
+    .await;
+    let random = [marker, marker & !i64::from(u32::MAX)].map(|id| format!("cl:m:{id}"));
+    // One for Redis, and two for the ledger.
+    let expected = 3;
+    let markers = eventually("all markers", async || {
+        let mut keys = stores.redis.list("KEYS cl:m*").await;
+        keys.retain(|key| !random.contains(key));
+        (keys.len() == expected).then(|| keys.join(" "))
+    })
+    .await;
+    old.terminate().await;
+    stores.redis.run(&format!("DEL {markers}")).await;
+    let _new = stores.serve(FILE).await;
+    eventually("the same markers", async || {
+        let count: usize = stores.redis.query(&format!("EXISTS {markers}")).await;
+        (count == expected).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -134,43 +121,38 @@ async fn cache_marker_is_shared() {
         (&[Outage, Reconnect, Replicate, Outage, Reconnect, Failover], Loss::Reported),
         (&[Replicate, Outage, Reconnect, FailoverSettledElsewhere], Loss::Reported),
     ];
-    for release in Release::selected().into_iter().filter(|r| r.format >= 6) {
-        for (steps, loss) in schedules {
-            run_beside(&release.binary(), steps, loss).await;
-        }
+    for (steps, loss) in schedules {
+        run_beside(&released("claimlock"), steps, loss).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn data_loss_records_are_shared() {
-    use crate::support::eventually;
-    for release in Release::selected().into_iter().filter(|r| r.format >= 4) {
-        let old = release.binary();
-        for variant in release.variants(WITHOUT_QUORUM).filter(|v| !v.encrypted) {
-            for [first, second] in [[&old, FILE], [FILE, &old]] {
-                let database = Database::empty().await;
-                let ledger_url = (variant.backend == Backend::Ledger).then(|| database.url());
-                let stores = Stores::start(variant, ledger_url).await;
-                let servers = [
-                    stores.serve_with(first, RECORD_LOSS).await,
-                    stores.serve(second).await,
-                ];
-                let [first, second] = servers.each_ref().map(|server| Shell::new(server.grpc));
-                let loss = eventually("the loss to be listed", async || {
-                    let listed = second.exits(0, "data-loss ls -o json").await;
-                    (!listed.stdout.is_empty()).then(|| listed.json())
-                })
-                .await;
-                let id = loss["id"].as_str().unwrap();
-                let acknowledge = format!("data-loss acknowledge {id} --reason r");
-                second.exits(0, &acknowledge).await;
-                eventually("the acknowledgement to arrive", async || {
-                    let listed = first.exits(0, "data-loss ls").await;
-                    listed.stdout.is_empty().then_some(())
-                })
-                .await;
-            }
+    let old = released("claimlock");
+    for variant in LATEST.variants(WITHOUT_QUORUM).filter(|v| !v.encrypted) {
+        for [first, second] in [[&old, FILE], [FILE, &old]] {
+            let database = Database::empty().await;
+            let ledger_url = (variant.backend == Backend::Ledger).then(|| database.url());
+            let stores = Stores::start(variant, ledger_url).await;
+            let servers = [
+                stores.serve_with(first, RECORD_LOSS).await,
+                stores.serve(second).await,
+            ];
+            let [first, second] = servers.each_ref().map(|server| Shell::new(server.grpc));
+            let loss = eventually("the loss to be listed", async || {
+                let listed = second.exits(0, "data-loss ls -o json").await;
+                (!listed.stdout.is_empty()).then(|| listed.json())
+            })
+            .await;
+            let id = loss["id"].as_str().unwrap();
+            let acknowledge = format!("data-loss acknowledge {id} --reason r");
+            second.exits(0, &acknowledge).await;
+            eventually("the acknowledgement to arrive", async || {
+                let listed = first.exits(0, "data-loss ls").await;
+                listed.stdout.is_empty().then_some(())
+            })
+            .await;
         }
     }
 }
@@ -179,19 +161,17 @@ async fn data_loss_records_are_shared() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn possible_losses_are_shared() {
-    for release in Release::selected().into_iter().filter(|r| r.format >= 6) {
-        let old = release.binary();
-        let variant = release.variants(&[Backend::Ledger]).next().unwrap();
-        for binaries in [[&old, FILE], [FILE, &old]] {
-            for (restarts, expected) in [(true, vec!["both"]), (false, vec![])] {
-                let mut postgres = Postgres::start().await;
-                let mut stores = Stores::start(variant, Some(postgres.url("postgres"))).await;
-                let finder =
-                    failover::promote_standby(&mut stores, &mut postgres, binaries, restarts).await;
-                let other = stores.serve_with(binaries[0], failover::FLAGS).await;
-                for server in [&finder, &other] {
-                    assert_eq!(failover::losses(server).await, expected, "{binaries:?}");
-                }
+    let old = released("claimlock");
+    let variant = LATEST.plain(Backend::Ledger);
+    for binaries in [[&old, FILE], [FILE, &old]] {
+        for (restarts, expected) in [(true, vec!["both"]), (false, vec![])] {
+            let mut postgres = Postgres::start().await;
+            let mut stores = Stores::start(variant, Some(postgres.url("postgres"))).await;
+            let finder =
+                failover::promote_standby(&mut stores, &mut postgres, binaries, restarts).await;
+            let other = stores.serve_with(binaries[0], failover::FLAGS).await;
+            for server in [&finder, &other] {
+                assert_eq!(failover::losses(server).await, expected, "{binaries:?}");
             }
         }
     }
@@ -201,55 +181,15 @@ async fn possible_losses_are_shared() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn old_accepts_compatible_migration() {
-    for release in Release::selected() {
-        let (redis, database) = (RedisServer::start().await, Database::create().await);
-        let settings = crate::support::postgres::ledger_settings(&database.url());
-        let schema = claimlock::ledger::Schema::at(&settings).unwrap();
-        let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";
-        let later = schema.with_migration("added", addition);
-        later.migrate().await.unwrap();
-        let flags = ["--redis-url", &redis.url(), "--ledger-url", &database.url()];
-        let old = Program::serve_binary(&release.binary(), &flags).await;
-        read(&old, ALL, &write(&old, ALL).await).await;
-    }
-}
-
-#[tokio::test]
-#[ignore = "make test-upgrade"]
-async fn long_number_fingerprints_match() {
-    use crate::support::requests::{claim, complete};
-    use crate::support::responses::{claimed, completed, in_flight, mismatch, replay};
-    use claimlock_client::internal::proto::{ClaimRequest, claim_request::Request::JsonBody};
-    let with = |key, name, number| ClaimRequest {
-        request: Some(JsonBody(format!(r#"{{"n":{number}}}"#).into())),
-        ..claim(key, name)
-    };
-    side_by_side(WITHOUT_QUORUM, async |[old, new], variant| {
-        let (mut old, mut new) = (old.coordination().await, new.coordination().await);
-        for n in ["1.000000000000000001", "1234567890123456789", "1.5"] {
-            claimed(old.claim(with(n, "a", n)).await);
-            in_flight(new.claim(with(n, "b", n)).await);
-            assert!(claimed(new.claim(with(n, "a", n)).await).already_held);
-            completed(new.complete(complete(n, "a", b"done")).await);
-            replay(new.claim(with(n, "b", n)).await);
-            replay(old.claim(with(n, "b", n)).await);
-            mismatch(new.claim(with(n, "b", "2.000000000000000001")).await);
-        }
-        // The released server keeps the mark on a new record.
-        claimed(new.claim(with("short", "a", "1")).await);
-        completed(old.complete(complete("short", "a", b"done")).await);
-        replay(old.claim(with("short", "b", "1")).await);
-        mismatch(new.claim(with("short", "b", "1.000000000000000001")).await);
-        claimed(new.claim(with("long", "a", "1234567890123456789")).await);
-        let retry = old.claim(with("long", "b", "1234567890123456789")).await;
-        if variant.release == V1 {
-            // It cannot compare an exact fingerprint, and refuses instead of running the work again.
-            mismatch(retry);
-        } else {
-            in_flight(retry);
-        }
-    })
-    .await;
+    let (redis, database) = (RedisServer::start().await, Database::create().await);
+    let settings = crate::support::postgres::ledger_settings(&database.url());
+    let schema = claimlock::testing::Schema::at(&settings).unwrap();
+    let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";
+    let later = schema.with_migration("added", addition);
+    later.migrate().await.unwrap();
+    let flags = ["--redis-url", &redis.url(), "--ledger-url", &database.url()];
+    let old = Program::serve_binary(&released("claimlock"), &flags).await;
+    read(&old, ALL, &write(&old, ALL).await).await;
 }
 
 #[tokio::test]
@@ -281,7 +221,7 @@ async fn concurrent_claims_run_once() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn waiters_share_a_fifo_queue() {
-    side_by_side(WITHOUT_QUORUM, async |servers, variant| {
+    side_by_side(WITHOUT_QUORUM, async |servers, _| {
         let lock = || Lock::new("queued").wait(BOUND);
         let mut waiters = Vec::new();
         let enqueue = async |_: &_| {
@@ -301,7 +241,7 @@ async fn waiters_share_a_fifo_queue() {
             };
             let listed = client(servers[1]).list_lock_waiters(request).await.unwrap();
             let named = Vec::from_iter(listed.waiters.iter().map(|w| !w.holder.is_empty()));
-            assert_eq!(named, [true, variant.release.format >= 3].repeat(5));
+            assert_eq!(named, [true; 10]);
         };
         client(servers[0])
             .with_lock(&lock(), enqueue)
@@ -346,19 +286,17 @@ async fn quorum_grants_one_holder_at_a_time() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn embedded_data_survives_upgrade() {
-    for release in Release::selected() {
-        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-            let directory = crate::support::data_dir::DataDir::new();
-            let flags = ["--data-dir", directory.path.to_str().unwrap()];
-            let mut old = Program::serve_binary(&release.binary(), &flags).await;
-            let saved = write(&old, ALL).await;
-            old.signal(signal);
-            old.wait().await;
-            let mut new = Program::serve_binary(FILE, &flags).await;
-            read(&new, ALL, &saved).await;
-            new.signal(Signal::SIGTERM);
-            assert!(new.wait().await.success());
-        }
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let directory = crate::support::data_dir::DataDir::new();
+        let flags = ["--data-dir", directory.path.to_str().unwrap()];
+        let mut old = Program::serve_binary(&released("claimlock"), &flags).await;
+        let saved = write(&old, ALL).await;
+        old.signal(signal);
+        old.wait().await;
+        let mut new = Program::serve_binary(FILE, &flags).await;
+        read(&new, ALL, &saved).await;
+        new.signal(Signal::SIGTERM);
+        assert!(new.wait().await.success());
     }
 }
 
@@ -378,148 +316,52 @@ async fn guide_upgrades_and_rolls_back() {
         ..PostgresOptions::default()
     };
     let postgres = Postgres::with(durable).await;
-    for release in Release::selected() {
-        for variant in release.variants(WITHOUT_QUORUM).filter(|v| !v.encrypted) {
-            let (old, database) = (release.binary(), postgres.empty_database().await);
-            let durable = RedisOptions {
-                appendonly: true,
-                ..RedisOptions::default()
-            };
-            let stores = Stores {
-                variant,
-                redis: RedisServer::with(durable).await,
-                members: Vec::new(),
-                ledger_url: (variant.backend == Backend::Ledger).then(|| database.url()),
-            };
-            let sh = async |server: &Program, script: &str| {
-                let shell = Shell::new(server.grpc);
-                let mut command = shell.program("sh");
-                command.args(["-euc", script]);
-                command.env("OLD", &old).env("NEW", FILE);
-                // These servers need no credential.
-                command.env("CLIENT_CONFIG", "/dev/null");
-                command.env("CLAIMLOCK_REDIS_URL", stores.redis.url());
-                // The guide says to use the server's settings.
-                command.env("CLAIMLOCK_STORE_TIMEOUT", "10s");
-                if let Some(url) = &stores.ledger_url {
-                    command.envs([("CLAIMLOCK_LEDGER_URL", url), ("OWNER_URL", url)]);
-                }
-                let output = run(command).await;
-                assert_eq!(output.code, 0, "{variant:?}: {script}: {output:?}");
-                output.stdout
-            };
-            let tokens = async |server: &Program| -> Vec<i64> {
-                let printed = sh(server, check).await;
-                printed.lines().map(|line| line.parse().unwrap()).collect()
-            };
-            let (upgrade, flags) = match variant.backend {
-                Backend::Ledger => ([config, migrate, doctor].concat(), vec!["--no-migrate"]),
-                _ => ([config, doctor].concat(), vec![]),
-            };
-            let mut server = stores.serve(&old).await;
-            for (preparation, binary) in [(upgrade.as_str(), FILE), (roll_back, old.as_str())] {
-                sh(&server, preparation).await;
-                let before = tokens(&server).await;
-                server.terminate().await;
-                server = stores.serve_with(binary, &flags).await;
-                let after = tokens(&server).await;
-                assert_eq!(after[0], before[0], "the claim did not replay");
-                assert!(after[1] > before[1], "{before:?}, then {after:?}");
-            }
-        }
-    }
-}
-
-/// A script of the first release, with the deliberate changes since then.
-#[expect(deprecated, reason = "it batches a self-contained script")]
-fn released_script(family: &str, name: &str) -> String {
-    let read = |file: &str| {
-        let mut git = std::process::Command::new("git");
-        git.current_dir(super::ROOT);
-        let output = git.args(["show", &format!("{}:lua/{file}.lua", V1.commit)]);
-        let output = output.output().expect("git runs");
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).expect("a script is UTF-8")
-    };
-    let mut script = read("shared/base") + &read(&format!("shared/{family}"));
-    if family == "lock" {
-        script += &read("shared/queue");
-    }
-    script += &read(name).replace("#!lua", "--");
-    for (released, addition) in [
-        // A mismatch also returns the origin.
-        ("'mismatch', r[OPERATION], r[FINGERPRINT]", ", r[ORIGIN]"),
-        // A live holder's token is never spent, even after the clock jumps backward.
-        ("function spent(token, h)", " if is_live(h) then return end"),
-    ] {
-        script = script.replace(released, &[released, addition].concat());
-    }
-    claimlock::store::in_bunches(&script)
-}
-
-/// A current script, without the index of open claims, the mark for a late call, the waiter's name and
-/// the holders that it returns for tracing.
-fn without_additions(family: &str, name: &str) -> String {
-    let mut script = crate::support::scripts::assemble(family, name);
-    for (addition, released) in [
-        ("redis.pcall('ZADD',", "select(1,"),
-        ("max_holders, ARGV[6]}", "max_holders}"),
-        ("mode, 0, holder}", "mode, 0}"),
-        ("r[LEDGER], r[LATE_CALL] =", "local _ ="),
-        ("reply[11], reply[12], reply[13] =", "local _ ="),
-        ("r[LEASE_END], r[ORIGIN], r[HOLDER]}", "r[LEASE_END]}"),
-        (", r[ORIGIN], state == IN_FLIGHT and 1 or 0}", "}"),
-        ("r[ORIGIN], r[HOLDER]}", "r[ORIGIN]}"),
-        ("r[HOLDER], r[ORIGIN]}", "r[HOLDER]}"),
-    ] {
-        script = script.replace(addition, released);
-    }
-    script
-}
-
-#[tokio::test]
-#[ignore = "make test-upgrade"]
-async fn old_uncertain_claims_are_resolvable() {
-    use crate::support::metrics::Scrape;
-    use crate::support::requests::{claim, complete, millis};
-    use crate::support::responses::{claimed, completed, replay};
-    use crate::support::{claims::strict_claim, eventually};
-    side_by_side(WITHOUT_QUORUM, async |[old, new], _| {
-        let mut client = old.coordination().await;
-        let mut tokens = Vec::new();
-        for key in ["late", "open"] {
-            let mut request = strict_claim(key, "a");
-            request.lease = millis(1);
-            tokens.push(claimed(client.claim(request).await).fencing_token);
-        }
-        completed(client.complete(complete("late", "a", b"done")).await);
-        eventually("the gauge", async || {
-            let count = Scrape::at(new.http)
-                .await
-                .value("claimlock_uncertain_claims");
-            (count == 1.0).then_some(())
-        })
-        .await;
-        let forget = |key, token| {
-            format!("claims resolve {key} --forget --reason r --fencing-token {token}")
+    for variant in LATEST.variants(WITHOUT_QUORUM).filter(|v| !v.encrypted) {
+        let (old, database) = (released("claimlock"), postgres.empty_database().await);
+        let durable = RedisOptions {
+            appendonly: true,
+            ..RedisOptions::default()
         };
-        for server in [old, new] {
+        let stores = Stores {
+            variant,
+            redis: RedisServer::with(durable).await,
+            members: Vec::new(),
+            ledger_url: (variant.backend == Backend::Ledger).then(|| database.url()),
+        };
+        let sh = async |server: &Program, script: &str| {
             let shell = Shell::new(server.grpc);
-            assert_eq!(shell.run(&forget("late", tokens[0]), &[]).await.code, 82);
-            let listed = shell.run("claims ls --state uncertain -o json", &[]).await;
-            assert_eq!(listed.json()["key"], "open");
+            let mut command = shell.program("sh");
+            command.args(["-euc", script]);
+            command.env("OLD", &old).env("NEW", FILE);
+            // These servers need no credential.
+            command.env("CLIENT_CONFIG", "/dev/null");
+            command.env("CLAIMLOCK_REDIS_URL", stores.redis.url());
+            // The guide says to use the server's settings.
+            command.env("CLAIMLOCK_STORE_TIMEOUT", "10s");
+            if let Some(url) = &stores.ledger_url {
+                command.envs([("CLAIMLOCK_LEDGER_URL", url), ("OWNER_URL", url)]);
+            }
+            let output = run(command).await;
+            assert_eq!(output.code, 0, "{variant:?}: {script}: {output:?}");
+            output.stdout
+        };
+        let tokens = async |server: &Program| -> Vec<i64> {
+            let printed = sh(server, check).await;
+            printed.lines().map(|line| line.parse().unwrap()).collect()
+        };
+        let (upgrade, flags) = match variant.backend {
+            Backend::Ledger => ([config, migrate, doctor].concat(), vec!["--no-migrate"]),
+            _ => ([config, doctor].concat(), vec![]),
+        };
+        let mut server = stores.serve(&old).await;
+        for (preparation, binary) in [(upgrade.as_str(), FILE), (roll_back, old.as_str())] {
+            sh(&server, preparation).await;
+            let before = tokens(&server).await;
+            server.terminate().await;
+            server = stores.serve_with(binary, &flags).await;
+            let after = tokens(&server).await;
+            assert_eq!(after[0], before[0], "the claim did not replay");
+            assert!(after[1] > before[1], "{before:?}, then {after:?}");
         }
-        replay(client.claim(claim("late", "b")).await);
-        let shell = Shell::new(old.grpc);
-        assert_eq!(shell.run(&forget("open", tokens[1]), &[]).await.code, 0);
-    })
-    .await;
-}
-
-#[tokio::test]
-#[ignore = "make test-upgrade"]
-async fn scripts_match_v1() {
-    for family in ["claim", "lock"] {
-        crate::lua::equivalence::compare(family, without_additions, released_script, 12).await;
     }
 }

@@ -8,7 +8,7 @@ use crate::support::pages::repository;
 use crate::support::postgres::Database;
 use crate::support::service::Service;
 use crate::support::topology::{Layout, Topology};
-use claimlock::config::{LockQuorum, RedisUrl, Settings};
+use claimlock::testing::{Config, LockQuorum, RedisUrl};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -58,7 +58,7 @@ async fn queried_metrics_are_exported() {
     let certificates = certificates();
     let absent = |name| format!("unix:{}/{name}", certificates.path().display());
     let members = ["a", "b", "c"].map(|name| RedisUrl::parse(&absent(name)).unwrap());
-    let settings = Settings {
+    let settings = Config {
         ledger: access(&database.url()),
         lock_quorum: Some(LockQuorum {
             members: members.into(),
@@ -138,7 +138,9 @@ fn source_code(path: &Path) -> String {
 
 #[test]
 fn runbook_grep_patterns_match_the_source() {
-    let source = source_code(&repository().join("src"));
+    let source = ["src", "crates"]
+        .map(|path| source_code(&repository().join(path)))
+        .concat();
     let runbook = file("docs/runbook.md");
     let patterns: Vec<_> = runbook
         .lines()
@@ -153,7 +155,7 @@ fn runbook_grep_patterns_match_the_source() {
         .collect();
     assert!(patterns.len() >= 7, "{patterns:?}");
     for pattern in patterns {
-        assert!(source.contains(pattern), "{pattern:?} is not in src/");
+        assert!(source.contains(pattern), "{pattern:?} is not in the source");
     }
 }
 

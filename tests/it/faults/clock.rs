@@ -6,7 +6,7 @@ use crate::support::outcome::Request;
 use crate::support::requests::{abandon, acquire, claim, release};
 use crate::support::service::{assert_absent, store_timeout, unbatched};
 use crate::support::{Backend, Fixture, eventually};
-use claimlock_client::internal::proto::AbandonEffect;
+use claimlock_client::proto::AbandonEffect;
 use futures_util::future::join_all;
 use std::cell::Cell;
 use tonic::Code;

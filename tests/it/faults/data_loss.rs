@@ -12,7 +12,7 @@ use crate::support::redis::RedisServer;
 use crate::support::service::Service;
 use crate::support::topology::cluster::Migration;
 use crate::support::topology::{Layout, Topology};
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 
 const LOSSES: &str = "claimlock_store_data_losses_total";
 const UNACKNOWLEDGED: &str = "claimlock_unacknowledged_data_losses";
@@ -41,7 +41,7 @@ async fn each_instance_reports_each_loss_once() {
     // The first marker is written to a full Redis, with the ACL of release 0.1.0.
     redis.run("CONFIG SET maxmemory 1").await;
     redis.run("ACL SETUSER claimlock -info").await;
-    let serve = async || Service::with(&redis, Settings::default()).await;
+    let serve = async || Service::with(&redis, Config::default()).await;
     let services = [serve().await, serve().await];
 
     for (losses, event) in (0..).zip(["PING", "FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "restart"]) {

@@ -12,7 +12,7 @@ use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::*;
 use crate::support::service::http_get;
 use crate::support::shell::{Shell, assert_contains};
-use claimlock_client::internal::proto::{AbandonEffect, ClaimRequest, LeaseOverPolicy};
+use claimlock_client::proto::{AbandonEffect, ClaimRequest, LeaseOverPolicy};
 use futures_util::future::join_all;
 use std::collections::HashSet;
 use std::sync::Arc;

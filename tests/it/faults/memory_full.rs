@@ -11,7 +11,7 @@ use crate::support::requests::*;
 use crate::support::responses::assert_store_unavailable;
 use crate::support::service::{STORE_TIMEOUT, http_status, store_timeout};
 use crate::support::{Backend, Fixture, Outcome, eventually};
-use claimlock_client::internal::proto::{AbandonEffect, ClaimRequest, LossReason};
+use claimlock_client::proto::{AbandonEffect, ClaimRequest, LossReason};
 
 const UNAVAILABLE: &str = "STORE_UNAVAILABLE";
 const FULL: &str = "CONFIG SET maxmemory 1";

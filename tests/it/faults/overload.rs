@@ -8,13 +8,12 @@ use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim, complete, millis, renew_lock};
 use crate::support::responses::assert_unavailable;
-use crate::support::service::Coordination;
 use crate::support::{BOUND, Outcome, eventually};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
-use tonic::{Request, Status, transport::Endpoint};
+use tonic::{Request, Status};
 use tonic_types::StatusExt as _;
 
 const CONNECTIONS: usize = 6;
@@ -64,7 +63,6 @@ async fn realtime_sheds_only_new_requests_without_wait() {
                         .metadata
                         .get("not_executed")
                         .is_some_and(|value| value == "true");
-                    // Released clients read the message.
                     assert_eq!(
                         status.message().ends_with("; the request was not executed"),
                         not_executed
@@ -139,10 +137,6 @@ async fn stress_sheds_only_new_stub_calls_on_arrival() {
     long_lock("r", "a").send(stub()).await.unwrap().acquired();
     long_claim("k", "a").send(stub()).await.unwrap().claimed();
     let pipeline = Pipeline::open(&stub()).await;
-    let libraries = ["claimlock-typescript", "grpc-python/1.60.0"].map(|agent| {
-        let endpoint = Endpoint::from_shared(format!("http://{}", program.grpc)).unwrap();
-        Coordination::new(endpoint.user_agent(agent).unwrap().connect_lazy())
-    });
 
     let caller = async |n: usize| {
         let mut client = clients[n % CONNECTIONS].clone();
@@ -168,13 +162,11 @@ async fn stress_sheds_only_new_stub_calls_on_arrival() {
                 (stub(), waiter),
                 (stub(), other_tenant),
                 (stub(), resumable),
-                (libraries[0].clone(), within_a_second(new())),
-                (libraries[1].clone(), within_a_second(new())),
             ];
             let calls =
                 calls.map(async |(mut client, call)| is_shed_on_arrival(client.claim(call).await));
             let shed = join_all(calls).await;
-            assert_eq!(shed[1..], [false; 6]);
+            assert_eq!(shed[1..], [false; 4]);
             unary += u32::from(shed[0]);
             let retry = within_a_second(long_lock("r", "a"));
             assert!(!is_shed_on_arrival(stub().acquire_lock(retry).await));

@@ -10,12 +10,12 @@ use crate::support::builders::*;
 use crate::support::service::patient;
 use crate::support::stores::wait_for_vote;
 use crate::support::{Backend, Fixture, Stores};
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use std::time::Duration;
 
 const MAX_LEASE: Duration = secs(600);
 
-fn settings(stores: &Stores, max_lease: Duration) -> Settings {
+fn settings(stores: &Stores, max_lease: Duration) -> Config {
     let mut settings = stores.configure(patient());
     settings.lock_quorum.as_mut().unwrap().max_lease = max_lease;
     settings
@@ -32,7 +32,7 @@ async fn start_impatient() -> Fixture {
 
 async fn start_with_timeout(store_timeout: Duration) -> Fixture {
     let stores = Stores::start(Backend::Quorum).await;
-    let settings = Settings {
+    let settings = Config {
         store_timeout,
         ..settings(&stores, MAX_LEASE)
     };

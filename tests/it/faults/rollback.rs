@@ -11,7 +11,7 @@ use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, claim, proto_duration, renew_lock};
 use crate::support::service::{Service, channel, coordination, patient, settle, unbatched};
 use crate::support::{Backend, Fixture, Outcome, eventually};
-use claimlock_client::internal::proto::{AcquireLockRequest, ClaimRequest};
+use claimlock_client::proto::{AcquireLockRequest, ClaimRequest};
 use futures_util::future::LocalBoxFuture;
 use std::time::Duration;
 use tonic::Status;

@@ -24,7 +24,7 @@ use crate::support::topology::Layout::{self, Cluster, Managed, Replicated, Senti
 use crate::support::topology::cluster::{Migration, shard};
 use crate::support::topology::{Topology, TopologyOptions};
 use crate::support::{Outcome, eventually};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::Value;
 use tokio::task::JoinHandle;

@@ -16,7 +16,7 @@ use crate::support::proxy::{Proxy, Upstream};
 use crate::support::requests::{abandon, complete, release, renew_claim, renew_lock};
 use crate::support::service::patient;
 use crate::support::{BOUND, Backend, Fixture, eventually};
-use claimlock_client::internal::proto::AbandonEffect;
+use claimlock_client::proto::AbandonEffect;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nix::sys::signal::Signal;

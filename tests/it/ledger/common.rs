@@ -12,9 +12,9 @@ pub use crate::support::redis::RedisServer;
 pub use crate::support::requests::{abandon, acquire, claim, complete, renew_claim, response};
 pub use crate::support::service::{Coordination, Service};
 pub use crate::support::{BOUND, Backend, Fixture, Outcome, Stores, eventually};
-pub use claimlock::config::Settings;
-pub use claimlock_client::internal::proto::resolve_claim_request::Resolution;
-pub use claimlock_client::internal::proto::*;
+pub use claimlock::testing::Config;
+pub use claimlock_client::proto::resolve_claim_request::Resolution;
+pub use claimlock_client::proto::*;
 pub use futures_util::future::join_all;
 pub use std::time::{Duration, Instant};
 pub use tokio_postgres::Client;
@@ -35,16 +35,16 @@ pub const TAKEOVER: Grant<'_> = Grant {
 };
 
 /// Long timeouts, so that every cache write arrives on a loaded machine.
-pub fn on_ledger(url: &str) -> Settings {
-    Settings {
+pub fn on_ledger(url: &str) -> Config {
+    Config {
         ledger: ledger::access(url),
         store_timeout: BOUND / 2,
-        ..Settings::default()
+        ..Config::default()
     }
 }
 
 /// For tests in which calls must time out.
-pub fn with_timeout(url: &str, timeout: Duration) -> Settings {
+pub fn with_timeout(url: &str, timeout: Duration) -> Config {
     let mut settings = on_ledger(url);
     (settings.ledger.timeout, settings.store_timeout) = (timeout, timeout);
     settings
@@ -55,13 +55,13 @@ pub async fn start() -> Fixture {
     start_with(patient()).await
 }
 
-pub async fn start_with(settings: Settings) -> Fixture {
+pub async fn start_with(settings: Config) -> Fixture {
     let stores = Stores::with(Backend::Ledger, RedisOptions::default()).await;
     Fixture::on(stores, settings).await
 }
 
 /// A fixture whose ledger is the one in these settings, such as a server that the test stops.
-pub async fn start_on(settings: Settings) -> Fixture {
+pub async fn start_on(settings: Config) -> Fixture {
     Fixture::on(Stores::with(Backend::Redis, durable()).await, settings).await
 }
 
@@ -72,7 +72,7 @@ pub async fn start_restartable() -> Fixture {
         ..durable()
     };
     let stores = Stores::with(Backend::Ledger, options).await;
-    Fixture::on(stores, Settings::default()).await
+    Fixture::on(stores, Config::default()).await
 }
 
 fn durable() -> RedisOptions {

@@ -8,7 +8,7 @@ use crate::support::certificates::certificates;
 use crate::support::postgres::ledger_settings;
 use crate::support::program::claimlock;
 use crate::support::shell;
-use claimlock::ledger::{LedgerSettings, Schema};
+use claimlock::testing::{LedgerSettings, Schema};
 use tempfile::TempDir;
 
 const PASSWORD: &str = "pa55:w/rd@ of ü";

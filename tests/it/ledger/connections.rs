@@ -12,7 +12,7 @@ const MAX_CONNECTIONS: usize = POOL_SIZE as usize + 2;
 const BACKENDS: &str =
     "FROM pg_stat_activity WHERE application_name = 'claimlock' AND datname = current_database()";
 
-fn settings(url: &str) -> Settings {
+fn settings(url: &str) -> Config {
     let mut settings = with_timeout(url, TIMEOUT);
     settings.ledger.connections = POOL_SIZE;
     settings

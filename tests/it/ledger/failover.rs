@@ -10,7 +10,7 @@ const LOSSES: &str = "claimlock_ledger_data_losses_total";
 const RECOVERED: &str = "ledger recovery from redis complete";
 
 /// A primary, and the settings for its least-privilege user.
-async fn primary() -> (Postgres, Settings) {
+async fn primary() -> (Postgres, Config) {
     let pg = Postgres::start().await.migrated().await;
     create_worker(&pg.connect("postgres").await, "worker").await;
     let settings = on_ledger(&as_user(&pg.url("postgres"), "worker"));
@@ -240,12 +240,11 @@ async fn sql_completion_outranks_lost_changes() {
 }
 
 #[tokio::test]
-async fn older_schema_refuses_only_lost_keys() {
+async fn missing_grant_refuses_only_lost_keys() {
     let (mut pg, settings) = primary().await;
-    let undo_v11 = "DROP FUNCTION claimlock.skip_versions, claimlock.recovery_state;
-        DROP TABLE claimlock.recovery;
-        DELETE FROM claimlock.schema_additions WHERE version = 11";
-    execute(&pg.connect("postgres").await, undo_v11).await;
+    let functions = "FUNCTION claimlock.skip_versions, claimlock.recovery_state";
+    let revoke = format!("REVOKE ALL ON {functions} FROM worker");
+    execute(&pg.connect("postgres").await, &revoke).await;
     let f = start_on(settings).await;
     let standby = populate(&f, &pg).await;
     pg.fail_over_to(standby).await;
@@ -253,6 +252,7 @@ async fn older_schema_refuses_only_lost_keys() {
         .await;
     f.charge("new").await;
 
-    let _pg = pg.migrated().await;
+    let grant = format!("GRANT EXECUTE ON {functions} TO worker");
+    execute(&pg.connect("postgres").await, &grant).await;
     assert_states(&f).await;
 }

@@ -2,8 +2,7 @@
 
 use super::common::*;
 use crate::support::logs::Logs;
-use crate::support::postgres::{UNDO_V10, create_worker, ledger_settings};
-use claimlock::ledger::Schema;
+use crate::support::postgres::create_worker;
 
 #[tokio::test]
 async fn match_the_general_functions() {
@@ -89,21 +88,19 @@ async fn load(f: &Fixture) {
 }
 
 #[tokio::test]
-async fn are_optional() {
+async fn need_a_grant() {
     let (logs, database) = (Logs::capture(), Database::create().await);
     let (sql, user) = (database.connect().await, database.name());
-    execute(&sql, UNDO_V10).await;
     create_worker(&sql, user).await;
-    let (owner, worker) = (database.url(), as_user(&database.url(), user));
-    let schema = |url| Schema::at(&ledger_settings(url)).unwrap();
-    schema(&worker).prepare(false).await.unwrap();
-    let f = start_on(on_ledger(&worker)).await;
+    let function = "FUNCTION claimlock.claim_batch";
+    execute(&sql, &format!("REVOKE ALL ON {function} FROM {user}")).await;
+    let f = start_on(on_ledger(&as_user(&database.url(), user))).await;
     load(&f).await;
 
     let record = "ALTER TABLE claimlock.claims ADD query text;
         ALTER TABLE claimlock.claims ALTER query SET DEFAULT current_query()";
     execute(&sql, record).await;
-    schema(&owner).migrate().await.unwrap();
+    execute(&sql, &format!("GRANT EXECUTE ON {function} TO {user}")).await;
     eventually("the fast paths to run", async || {
         load(&f).await;
         let fast = "SELECT FROM claimlock.claims WHERE query LIKE '%claim_batch%'";

@@ -35,7 +35,7 @@ async fn locked_row_does_not_fail_its_batch() {
 #[tokio::test]
 async fn failed_commit_is_retried() {
     fail_a_commit("").await;
-    fail_a_commit(crate::support::postgres::UNDO_V10).await;
+    fail_a_commit("DROP FUNCTION claimlock.claim_batch, claimlock.complete_batch").await;
 }
 
 async fn fail_a_commit(setup: &str) {

@@ -19,8 +19,8 @@ const REDIS_DOWN: Health = ([Serving, NotServing, Serving], "redis");
 const LEDGER_DOWN: Health = ([NotServing, Serving, NotServing], "ledger");
 const BOTH_DOWN: Health = ([NotServing; 3], "ledger");
 
-fn settings(url: &str, ledger_timeout: Duration) -> Settings {
-    Settings {
+fn settings(url: &str, ledger_timeout: Duration) -> Config {
+    Config {
         store_timeout: STORE_TIMEOUT,
         ..with_timeout(url, ledger_timeout)
     }

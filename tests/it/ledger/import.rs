@@ -8,7 +8,7 @@ use crate::support::service::patient;
 const COMPLETED: usize = 250;
 const FREE: usize = 20;
 
-async fn restart(f: Fixture, settings: Settings) -> Fixture {
+async fn restart(f: Fixture, settings: Config) -> Fixture {
     f.service.stop().await.unwrap();
     Fixture::on(f.stores, settings).await
 }

@@ -1,9 +1,10 @@
 //! Schema migrations.
 
 use super::common::*;
+use crate::support::logs::Logs;
 use crate::support::pgbouncer::Pgbouncer;
-use crate::support::postgres::ledger_settings;
-use claimlock::ledger::{MigrateError, Schema};
+use crate::support::postgres::{UNDO_V14, create_worker, ledger_settings};
+use claimlock::testing::{MigrateError, Schema};
 
 fn schema(url: &str) -> Schema {
     Schema::at(&ledger_settings(url)).unwrap()
@@ -58,6 +59,45 @@ async fn no_migrate_leaves_the_database_alone() {
 }
 
 #[tokio::test]
+async fn older_schema_is_refused_unless_it_can_be_migrated() {
+    let pooler = Pgbouncer::with_mode(Postgres::shared().await, "statement", 1).await;
+    let database = Database::create().await;
+    let (sql, owner) = (database.connect().await, database.url());
+    create_worker(&sql, database.name()).await;
+    execute(&sql, UNDO_V14).await;
+    for (url, may_migrate) in [
+        (owner.clone(), false),
+        (as_user(&owner, database.name()), true),
+        (pooler.url(database.name()), true),
+    ] {
+        let error = schema(&url).prepare(may_migrate).await.unwrap_err();
+        assert!(!matches!(error, MigrateError::Away(_)), "{url}: {error}");
+        assert!(error.to_string().contains("claimlock migrate"), "{error}");
+    }
+    schema(&owner).prepare(true).await.unwrap();
+    schema(&owner).prepare(false).await.unwrap();
+}
+
+/// As after a restore from an older backup, which the check at startup cannot see.
+#[tokio::test]
+async fn running_server_waits_for_a_missing_migration() {
+    let (logs, database) = (Logs::capture(), Database::create().await);
+    let f = start_on(on_ledger(&database.url())).await;
+    let sql = database.connect().await;
+    wait_for_row(&sql, IMPORTED).await;
+    execute(&sql, &format!("{UNDO_V14}; SELECT claimlock.restored()")).await;
+    f.assert_unavailable(claim("k", "a"), UNAVAILABLE).await;
+    assert_eq!(count_rows(&sql, "SELECT FROM claimlock.claims").await, 0);
+    eventually("the advice to be logged", async || {
+        (logs.count("run claimlock migrate") > 0).then_some(())
+    })
+    .await;
+
+    schema(&database.url()).migrate().await.unwrap();
+    f.retry(claim("k", "a")).await.claimed();
+}
+
+#[tokio::test]
 async fn newer_schema_is_refused() {
     let database = Database::create().await;
     let newer =
@@ -84,7 +124,7 @@ async fn edited_migration_is_refused() {
 async fn only_incompatible_change_stops_old_binary() {
     let database = Database::create().await;
     let (sql, released) = (database.connect().await, history(&database).await);
-    crate::support::postgres::create_worker(&sql, database.name()).await;
+    create_worker(&sql, database.name()).await;
     let worker = schema(&as_user(&database.url(), database.name()));
 
     let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";

@@ -201,7 +201,7 @@ async fn repeatable_read_conflicts_with_renewal() {
 
 #[tokio::test]
 async fn validates_like_the_rpc() {
-    let settings = Settings {
+    let settings = Config {
         max_response_body: 1000,
         max_response_headers: 100,
         ..patient()
@@ -287,9 +287,9 @@ async fn validates_like_the_rpc() {
 #[tokio::test]
 async fn encryption_allows_only_a_status() {
     let key = "new AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-    let sealer = claimlock::domain::encryption::Encryptor::with_keys(key).unwrap();
-    let f = start_with(Settings {
-        sealer,
+    let encryptor = claimlock_domain::encryption::Encryptor::with_keys(key).unwrap();
+    let f = start_with(Config {
+        encryptor,
         ..patient()
     })
     .await;

@@ -36,7 +36,7 @@ async fn stream_learns_of_uncached_takeover() {
     stream.call(keep(&lease)).await.renewed();
 
     // The other instance exits before it can update the cache.
-    let other = f.serve(Settings::default()).await;
+    let other = f.serve(Config::default()).await;
     f.redis.kill();
     f.advance(MINUTE);
     let client = other.coordination().await;

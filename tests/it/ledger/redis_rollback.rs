@@ -88,7 +88,7 @@ async fn old_snapshot_does_not_undo_erasure() {
     resolve(&f, "erased", ERASE).await;
     f.redis.restore(&snapshot).await;
 
-    let later = f.serve(Settings::default()).await;
+    let later = f.serve(Config::default()).await;
     let later_client = later.coordination().await;
     for client in [&f.client(), &later_client] {
         let erased = client.call(claim("erased", "b")).await.replay();

@@ -11,7 +11,7 @@ cases! { claims_continue:
 }
 
 async fn claims_continue(refuse: &str, accept: &str, expected: ServingStatus) {
-    let f = start_with(Settings::default()).await;
+    let f = start_with(Config::default()).await;
     f.call(long_claim("long")).await.claimed();
     f.charge("done").await;
 

@@ -7,15 +7,15 @@ use crate::support::service::{http_get, http_status};
 
 const CONFIRM: &str = "SELECT claimlock.restored()";
 
-fn strict(database: &Database) -> Settings {
-    Settings {
+fn strict(database: &Database) -> Config {
+    Config {
         strict: true,
         ..on_ledger(&database.url())
     }
 }
 
 /// Starts an instance, which must need no confirmation, and completes `key`.
-async fn serve_and_charge(redis: &RedisServer, settings: Settings, key: &str) -> Service {
+async fn serve_and_charge(redis: &RedisServer, settings: Config, key: &str) -> Service {
     let service = Service::with(redis, settings).await;
     service.coordination().await.charge(key).await;
     service
@@ -123,7 +123,9 @@ async fn strict_detects_replacement_at_runtime() {
     f.charge("paid").await;
     execute(&sql, "DROP SCHEMA claimlock CASCADE").await;
     wait_until_not_ready(&f.service).await;
-    claimlock::app::migrate(&strict(&database)).await.unwrap();
+    claimlock::testing::migrate(&strict(&database))
+        .await
+        .unwrap();
     eventually("the refusal", async || {
         let readiness = http_get(f.service.http, "/readyz").await?;
         readiness.contains("replaced").then_some(())

@@ -10,7 +10,7 @@ struct Replicated {
     /// The superuser's connection to the primary.
     sql: Client,
     /// For the least-privilege user.
-    settings: Settings,
+    settings: Config,
 }
 
 async fn start(timeout: Duration) -> (Replicated, Fixture) {

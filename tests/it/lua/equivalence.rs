@@ -321,20 +321,6 @@ async fn member_trims_spent_tokens() {
 }
 
 #[tokio::test]
-#[expect(deprecated, reason = "programs written against 0.1.0 use these")]
-async fn released_api_keeps_script_intact() {
-    let source: Source = |_, _| {
-        let script = "local N = -1\n--[[\nN = 5\n]]\nreturn {0, 10-N}";
-        claimlock::store::in_bunches(&claimlock::store::condense(script))
-    };
-    let redis = RedisServer::start().await;
-    let mut side = Side::open(&redis, 1, source).await;
-    let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
-    let call = Call::new("own", Vec::new(), Common::default(), "");
-    assert_eq!(side.run("", &[call]).await, [["0", "11"]]);
-}
-
-#[tokio::test]
 async fn server_loads_these_scripts() {
     let f = Fixture::start(Backend::Redis).await;
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/lua"));

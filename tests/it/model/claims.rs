@@ -7,9 +7,9 @@ use super::{History, Run, Workload, duration, round_up, run, some_token, sometim
 use crate::support::requests::{abandon, claim, complete, renew_claim, token};
 use crate::support::{Backend, Outcome, behaviour, postgres};
 use bytes::Bytes;
-use claimlock_client::internal::proto::claim_request::Request;
-use claimlock_client::internal::proto::resolve_claim_request::Resolution;
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::claim_request::Request;
+use claimlock_client::proto::resolve_claim_request::Resolution;
+use claimlock_client::proto::*;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::support::requests::{acquire, release, renew_lock, token};
 use crate::support::{Backend, Outcome, behaviour};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 

@@ -6,7 +6,7 @@ use crate::support::outcome::Request;
 use crate::support::requests::{acquire, release, renew_lock, token};
 use crate::support::service::{Coordination, patient};
 use crate::support::{BOUND, Fixture, Outcome, behaviour, eventually};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use futures_util::future::join_all;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;

@@ -6,7 +6,7 @@ use crate::support::proxy::Mode;
 use crate::support::redis::RedisOptions;
 use crate::support::service::patient;
 use crate::support::{BOUND, Backend, Fixture, Stores, eventually};
-use claimlock_client::internal::proto::ClaimState;
+use claimlock_client::proto::ClaimState;
 use claimlock_client::{Lock, LossReason, Request};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};

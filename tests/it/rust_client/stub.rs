@@ -1,10 +1,10 @@
 //! A server with scripted responses.
 
-use claimlock::rpc::proto::coordination_service_server::{
+use claimlock::testing::coordination_service_server::{
     CoordinationService, CoordinationServiceServer,
 };
-use claimlock::rpc::proto::*;
 use claimlock_client::Client;
+use claimlock_client::proto::*;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -137,6 +137,10 @@ impl CoordinationService for Handler {
 
     async fn release_lock(&self, _: Request<ReleaseLockRequest>) -> Reply<ReleaseLockResponse> {
         self.0.rollbacks.fetch_add(1, Relaxed);
+        Err(Status::unimplemented(""))
+    }
+
+    async fn watch_lock(&self, _: Request<WatchLockRequest>) -> Reply<WatchLockResponse> {
         Err(Status::unimplemented(""))
     }
 

@@ -81,7 +81,7 @@ async fn waiters_use_tls_and_the_credential() {
     let certificates = certificates();
     let file = CredentialsFile::new(&[credential("shop", &["default"], &["lock"])]);
     let redis = RedisServer::start().await;
-    let settings = claimlock::config::Settings {
+    let settings = claimlock::testing::Config {
         credentials_file: Some(file.path()),
         ..tls_settings(certificates.path(), None)
     };

@@ -3,8 +3,8 @@
 use super::stub::{KeepAlive, Stub};
 use super::{HOUR, acquire, begin, bounded};
 use crate::support::eventually;
-use claimlock::rpc::proto::claim_response::Outcome;
-use claimlock::rpc::proto::{Claimed, InFlight};
+use claimlock_client::proto::claim_response::Outcome;
+use claimlock_client::proto::{Claimed, InFlight};
 use claimlock_client::{Client, Failure, FailureKind, Lock, LossReason, Request};
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -172,9 +172,9 @@ async fn faulty_keep_alive_streams() {
 }
 
 #[tokio::test]
-async fn reference_needs_newer_server() {
+async fn reference_needs_an_identity() {
     let (client, _) = respond(vec![Ok(claimed(1, 3600))]).await;
     let claim = begin(&client, &Request::new("k")).await;
     let error = claim.reference("charge").unwrap_err().to_string();
-    assert!(error.contains("server version 0.4.0"), "{error}");
+    assert!(error.contains("no identity"), "{error}");
 }

@@ -6,7 +6,7 @@ use crate::support::data_dir::{
     DataDir, query, redis_server, server_pid, set, wait_for_exit, wait_for_key,
 };
 use crate::support::{BOUND, eventually};
-use claimlock::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings};
+use claimlock::testing::{Embedded, EmbeddedError, EmbeddedSettings};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpgid};
@@ -266,7 +266,11 @@ async fn choice_of_server_binary() {
         symlink(target, binaries.path().join(name)).unwrap();
     };
     let start = async |dir: &DataDir| {
-        let embedded = Embedded::start_from(dir.settings(), binaries.path().as_os_str()).await?;
+        let embedded = Embedded::start(EmbeddedSettings {
+            search_path: binaries.path().into(),
+            ..dir.settings()
+        })
+        .await?;
         embedded.stop(BOUND).await;
         Ok::<_, EmbeddedError>(())
     };

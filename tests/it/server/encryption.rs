@@ -8,11 +8,11 @@ use crate::support::redis::{RedisOptions, claim_redis_key};
 use crate::support::requests::{claim, complete, millis, proto_duration, response};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, Stores, behaviour};
-use claimlock::config::Settings;
-use claimlock::domain::encryption::Encryptor;
-use claimlock::domain::fingerprint::{Content, Fingerprint};
-use claimlock::domain::name::Operation;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::*;
+use claimlock_domain::encryption::Encryptor;
+use claimlock_domain::fingerprint::{Content, Fingerprint};
+use claimlock_domain::name::Operation;
 use std::path::Path;
 use std::process::Command;
 use tonic::Code;
@@ -27,13 +27,13 @@ const RESUMED: Grant<'_> = Grant {
 };
 
 /// Encrypts with the first key, if any.
-fn with_keys(keys: &[&str]) -> Settings {
-    let sealer = match keys {
+fn with_keys(keys: &[&str]) -> Config {
+    let encryptor = match keys {
         [] => Encryptor::off(),
         keys => Encryptor::with_keys(&keys.join("\n")).unwrap(),
     };
-    Settings {
-        sealer,
+    Config {
+        encryptor,
         ..patient()
     }
 }

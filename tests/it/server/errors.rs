@@ -11,7 +11,7 @@ use crate::support::raw::{Raw, Sent, framed, framed_message};
 use crate::support::requests::*;
 use crate::support::service::{Service, patient, store_timeout};
 use crate::support::{Backend, Fixture, Outcome, Stores};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::time::Duration;
 use tonic::Code;
 

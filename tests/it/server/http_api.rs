@@ -9,8 +9,8 @@ use crate::support::requests::{acquire, claim, complete};
 use crate::support::service::{http_get, patient};
 use crate::support::shell::{assert_contains, run_with_stdin};
 use crate::support::{Backend, Fixture, Stores, eventually};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::ClaimState;
+use claimlock::testing::Config;
+use claimlock_client::proto::ClaimState;
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use std::net::SocketAddr;
@@ -231,7 +231,7 @@ async fn stalled_connections_are_closed() {
 
 #[tokio::test]
 async fn unfinished_bodies_use_request_memory() {
-    let settings = Settings {
+    let settings = Config {
         request_memory: 1 << 20,
         ..patient()
     };
@@ -351,7 +351,7 @@ async fn tls_and_credentials() {
     let (dir, stores) = (certificates(), Stores::start(Backend::Redis).await);
     let tls = tls_settings(dir.path(), None).tls;
     let server = stores
-        .serve(Settings {
+        .serve(Config {
             tls,
             credentials_file: Some(file.path()),
             ..patient()

@@ -10,7 +10,7 @@ use crate::support::redis::RedisServer;
 use crate::support::requests::*;
 use crate::support::service::store_timeout;
 use crate::support::{Backend, Fixture};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tonic_health::pb::HealthCheckRequest;

@@ -9,7 +9,7 @@ use crate::support::requests::*;
 use crate::support::service::{patient, store_timeout};
 use crate::support::shell::{RunOutput, run_with_stdin};
 use crate::support::{BOUND, Backend, Fixture, eventually};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::time::Duration;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;

@@ -10,8 +10,8 @@ use crate::support::requests::{release, renew_lock, to_millis};
 use crate::support::service::{Coordination, Service, counting_client, http_status, patient};
 use crate::support::stream::{Stream, assert_draining};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::keep_alive_response::Outcome as StreamOutcome;
+use claimlock::testing::Config;
+use claimlock_client::proto::keep_alive_response::Outcome as StreamOutcome;
 use hyper_util::rt::TokioIo;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,7 +40,7 @@ async fn renew(client: &Coordination) -> Result<Outcome, Status> {
 async fn two_instances() -> (Fixture, Service, Proxy) {
     let f = Fixture::start(Backend::Redis).await;
     let link = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let failing = f.serve_at(&link.redis_url(), Settings::default()).await;
+    let failing = f.serve_at(&link.redis_url(), Config::default()).await;
     (f, failing, link)
 }
 

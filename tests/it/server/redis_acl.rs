@@ -4,7 +4,7 @@ use crate::support::redis::minimal_acl_rules;
 use crate::support::requests::{acquire, claim, complete, proto_duration, release, share};
 use crate::support::service::patient;
 use crate::support::{BOUND, Backend, Fixture, Stores, eventually};
-use claimlock_client::internal::proto::{AcquireLockRequest, ListClaimsRequest};
+use claimlock_client::proto::{AcquireLockRequest, ListClaimsRequest};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The commands since CONFIG RESETSTAT, without the handshake's and the test's own.

@@ -15,8 +15,8 @@ use crate::support::requests::{acquire, claim};
 use crate::support::responses::claimed;
 use crate::support::service::Service;
 use crate::support::shell::{RunOutput, Shell, run};
-use claimlock::config::Settings;
-use claimlock::domain::tls::ClientCertificates;
+use claimlock::testing::Config;
+use claimlock_common::tls::ClientCertificates;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -124,7 +124,7 @@ async fn certificate_as_credential() {
         authorities: authorities.clone(),
         required: false,
     };
-    let settings = Settings {
+    let settings = Config {
         credentials_file: Some(rules.path()),
         ..tls_settings(certificates.path(), Some(clients))
     };
@@ -149,7 +149,7 @@ async fn certificate_as_credential() {
 async fn unfinished_handshakes_block_nothing() {
     let certificates = certificates();
     let redis = RedisServer::start().await;
-    let settings = Settings {
+    let settings = Config {
         drain_grace: Duration::from_secs(600),
         ..tls_settings(certificates.path(), None)
     };
@@ -216,7 +216,7 @@ async fn health_over_http() {
     };
     let settings = tls_settings(certificates.path(), Some(clients));
     let service = Service::with(&redis, settings).await;
-    let unready = Service::at("redis://127.0.0.1:1", Settings::default()).await;
+    let unready = Service::at("redis://127.0.0.1:1", Config::default()).await;
     let shell = Shell::new(service.grpc);
     let health = async |address: SocketAddr| {
         // The image listens on all addresses.

@@ -17,7 +17,7 @@ use crate::support::requests::{acquire, claim, complete, token};
 use crate::support::shell::Shell;
 use crate::support::stream::{Stream, keep, lock_ref};
 use crate::support::{Backend, Fixture, eventually};
-use claimlock_client::internal::proto::keep_alive_response::Outcome as StreamOutcome;
+use claimlock_client::proto::keep_alive_response::Outcome as StreamOutcome;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
@@ -157,7 +157,7 @@ async fn background_calls_start_no_trace() {
         raw.call_path(path, &[], Sent::nothing()).await;
     }
     let watch = traced(
-        claimlock_client::internal::proto::WatchLockRequest::default(),
+        claimlock_client::proto::WatchLockRequest::default(),
         SAMPLED,
     );
     client.watch_lock(watch).await.unwrap_err();

@@ -1,7 +1,7 @@
 //! Chainable setters for requests: `claim("k", "a").lease(HOUR).tenant("acme")`.
 
 use super::requests::{proto_duration, renew_lock};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use prost::bytes::Bytes;
 use std::convert::identity;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 use super::credentials::with_bearer;
 use super::requests::*;
 use super::service::{Admin, Coordination, Service, channel, coordination};
-use claimlock_client::internal::proto::data_loss_service_client::DataLossServiceClient;
-use claimlock_client::internal::proto::resolve_claim_request::Resolution;
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::data_loss_service_client::DataLossServiceClient;
+use claimlock_client::proto::resolve_claim_request::Resolution;
+use claimlock_client::proto::*;
 use futures_util::future::{BoxFuture, join_all};
 use prost::Message;
 use std::collections::BTreeMap;

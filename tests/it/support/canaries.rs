@@ -4,7 +4,7 @@ use super::calls::{Clients, force_release, resolve_claim};
 use super::requests::{
     abandon, acquire, claim, complete, millis, release, renew_claim, renew_lock,
 };
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 
 pub const KEY: &str = "ZZkeyZZ";
 const RESOURCE: &str = "ZZresourceZZ";

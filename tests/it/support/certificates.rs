@@ -2,8 +2,8 @@
 
 use super::redis::{RedisOptions, RedisServer};
 use super::service::Coordination;
-use claimlock::config::Settings;
-use claimlock::domain::tls::{ClientCertificates, TlsFiles};
+use claimlock::testing::Config;
+use claimlock_common::tls::{ClientCertificates, TlsFiles};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -65,14 +65,14 @@ fn generate(customize: impl Fn(&mut CertificateParams)) -> TempDir {
 }
 
 /// Server settings for TLS with the certificates in a directory.
-pub fn tls_settings(certificates: &Path, clients: Option<ClientCertificates>) -> Settings {
-    Settings {
+pub fn tls_settings(certificates: &Path, clients: Option<ClientCertificates>) -> Config {
+    Config {
         tls: Some(TlsFiles {
             certificate: certificates.join("server.pem"),
             key: certificates.join("server.key"),
             clients,
         }),
-        ..Settings::default()
+        ..Config::default()
     }
 }
 

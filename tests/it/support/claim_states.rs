@@ -6,8 +6,8 @@ use super::expect::*;
 use super::redis::Dump;
 use super::requests::{abandon, claim, complete, response};
 use super::{Fixture, Outcome};
-use claimlock_client::internal::proto::resolve_claim_request::Resolution;
-use claimlock_client::internal::proto::{AbandonEffect, ClaimInfo, Claimed, EraseResponse, Forget};
+use claimlock_client::proto::resolve_claim_request::Resolution;
+use claimlock_client::proto::{AbandonEffect, ClaimInfo, Claimed, EraseResponse, Forget};
 use futures_util::future::join_all;
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::redis::RedisOptions;
 use super::requests::{claim, renew_claim};
 use super::{Backend, Fixture, Stores};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::*;
 use std::time::Duration;
 
 /// The default lease.
@@ -41,7 +41,7 @@ pub fn save(key: &str, name: &str, checkpoint: &'static [u8], sequence: i64) -> 
 }
 
 /// A fixture for load or for crashes. The movable clock would slow Redis down.
-pub async fn on_real_clock(backend: Backend, settings: Settings) -> Fixture {
+pub async fn on_real_clock(backend: Backend, settings: Config) -> Fixture {
     let stores = Stores::with(backend, RedisOptions::default()).await;
     Fixture::on(stores, settings).await
 }

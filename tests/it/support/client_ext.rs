@@ -6,7 +6,7 @@ use super::requests::{claim, complete, response};
 use super::responses::assert_unavailable;
 use super::service::Coordination;
 use super::{Fixture, Outcome, eventually};
-use claimlock_client::internal::proto::ClaimRequest;
+use claimlock_client::proto::ClaimRequest;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 

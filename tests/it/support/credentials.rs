@@ -1,7 +1,7 @@
 //! Credentials files and bearer tokens.
 
-use claimlock::access::{CredentialEntry, Digest};
-use claimlock::config::Settings;
+use claimlock::testing::Config;
+use claimlock::testing::{CredentialEntry, Digest};
 use std::path::PathBuf;
 use tempfile::TempDir;
 use tonic::Request;
@@ -60,10 +60,10 @@ impl CredentialsFile {
         std::fs::rename(new, self.path()).unwrap();
     }
 
-    pub fn settings(&self) -> Settings {
-        Settings {
+    pub fn settings(&self) -> Config {
+        Config {
             credentials_file: Some(self.path()),
-            ..Settings::default()
+            ..Config::default()
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use claimlock::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings};
+use claimlock::testing::{Embedded, EmbeddedError, EmbeddedSettings, MemorySettings};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -34,6 +34,12 @@ impl DataDir {
         EmbeddedSettings {
             data_dir: self.path.clone(),
             fsync_always: false,
+            search_path: std::env::var_os("PATH").unwrap(),
+            memory: MemorySettings {
+                configured: None,
+                derived: None,
+                oom_kills: || 0,
+            },
         }
     }
 

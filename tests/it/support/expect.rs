@@ -3,7 +3,7 @@
 use super::outcome::{FIRST, Grant, Request};
 use super::requests::response;
 use super::{Fixture, Outcome};
-use claimlock_client::internal::proto::{ClaimRequest, Claimed, LossReason};
+use claimlock_client::proto::{ClaimRequest, Claimed, LossReason};
 use std::fmt::Debug;
 use std::panic::Location;
 use std::time::Duration;

@@ -7,9 +7,9 @@ use super::outcome::Request;
 use super::postgres::connect;
 use super::service::{Admin, Coordination, Service, patient};
 use super::{Backend, Outcome, Stores, saw};
-use claimlock::config::Settings;
-use claimlock_client::internal::proto::resolve_claim_request::Resolution;
-use claimlock_client::internal::proto::*;
+use claimlock::testing::Config;
+use claimlock_client::proto::resolve_claim_request::Resolution;
+use claimlock_client::proto::*;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -27,11 +27,11 @@ impl Fixture {
         Self::with(backend, patient()).await
     }
 
-    pub async fn with(backend: Backend, settings: Settings) -> Self {
+    pub async fn with(backend: Backend, settings: Config) -> Self {
         Self::on(Stores::start(backend).await, settings).await
     }
 
-    pub async fn on(stores: Stores, settings: Settings) -> Self {
+    pub async fn on(stores: Stores, settings: Config) -> Self {
         let service = stores.serve(settings).await;
         // An instance is ready before this, but would not survive an outage of Redis.
         if let Some(url) = &stores.ledger_url {

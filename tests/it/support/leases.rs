@@ -5,7 +5,7 @@ use super::outcome::Request;
 use super::requests::{acquire, claim, proto_duration};
 use super::stream::{claim_ref, lock_ref};
 use super::{Fixture, Outcome, Stores, eventually};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::net::SocketAddr;
 use std::time::Duration;
 

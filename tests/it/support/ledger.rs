@@ -2,7 +2,8 @@
 
 use super::eventually;
 use super::postgres::{Postgres, connect};
-use claimlock::config::{LedgerAccess, LedgerUrl, Settings};
+use claimlock::testing::{Config, LedgerAccess};
+use claimlock_common::settings::LedgerUrl;
 use std::time::Duration;
 use tokio_postgres::Client;
 
@@ -12,7 +13,7 @@ pub fn access(url: &str) -> LedgerAccess {
         url: Some(LedgerUrl::parse(url).unwrap()),
         timeout: super::BOUND / 2,
         connections: 4,
-        ..Settings::default().ledger
+        ..Config::default().ledger
     }
 }
 

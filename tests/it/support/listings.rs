@@ -1,7 +1,7 @@
 //! Reads every page of a listing, and asserts the bounds of each.
 
 use super::Fixture;
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::collections::BTreeSet;
 
 pub fn claims_page(page_size: i32, key_prefix: &str) -> ListClaimsRequest {

@@ -3,7 +3,7 @@
 use super::claims::LEASE;
 use super::requests::to_millis;
 use super::service::Coordination;
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::time::Duration;
 use tonic::Status;
 

@@ -8,9 +8,9 @@ pub use process::{chown_to_postgres, program, run, unprivileged};
 
 use super::faketime::{frozen, install_library, offset, write_clock};
 use super::{eventually, free_port};
-use claimlock::domain::duration::{Millis, Retention};
-use claimlock::ledger::{LedgerSettings, Schema};
+use claimlock::testing::{LedgerSettings, Schema};
 use claimlock_conformance::child::print_on_failure;
+use claimlock_domain::duration::{Millis, Retention};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use process::{is_running, pid, watchdog};
@@ -421,8 +421,10 @@ async fn migrate(url: &str) {
     schema.migrate().await.unwrap();
 }
 
-pub const UNDO_V10: &str = "DROP FUNCTION claimlock.claim_batch, claimlock.complete_batch;
-    DELETE FROM claimlock.schema_additions WHERE version = 10";
+/// Makes a ledger as it was before its last migration.
+pub const UNDO_V14: &str = "DROP FUNCTION claimlock.check_timeline;
+    DROP TABLE claimlock.timeline;
+    DELETE FROM claimlock.schema_additions WHERE version = 14";
 
 /// Creates a role with the grants that docs/ledger.md lists.
 pub async fn create_worker(sql: &Client, name: &str) {

@@ -109,7 +109,8 @@ impl Program {
         program
     }
 
-    async fn start(binary: &str, environment: &[(&str, &Path)], flags: &[&str]) -> Self {
+    /// Starts any build of the server with more variables. It may not be ready yet.
+    pub async fn start(binary: &str, environment: &[(&str, &Path)], flags: &[&str]) -> Self {
         Self::spawn(binary, environment, flags, None).await
     }
 

@@ -1,11 +1,11 @@
 //! Forged receipts. Receipts are not signed, so any client can construct one.
 
-use claimlock::domain::duration::{Millis, Retention};
-use claimlock::domain::fingerprint::{Content, Fingerprint};
-use claimlock::domain::name::{ClaimId, IdempotencyKey, Operation, Scope, Tenant};
-use claimlock::domain::receipt::Receipt;
-use claimlock::domain::token::ClaimToken;
-use claimlock_client::internal::proto::CompleteRequest;
+use claimlock_client::proto::CompleteRequest;
+use claimlock_domain::duration::{Millis, Retention};
+use claimlock_domain::fingerprint::{Content, Fingerprint};
+use claimlock_domain::name::{ClaimId, IdempotencyKey, Operation, Scope, Tenant};
+use claimlock_domain::receipt::Receipt;
+use claimlock_domain::token::ClaimToken;
 
 /// Adds a receipt for a grant that was never made.
 pub fn with_forged_receipt(completion: CompleteRequest, fencing_token: i64) -> CompleteRequest {

@@ -24,6 +24,7 @@ use tempfile::TempDir;
 
 use super::topology::cluster;
 use futures_util::future::join_all;
+pub use process::movable_clock;
 use process::spawn;
 
 use super::faketime::{clean_up_after, frozen, offset, write_clock};
@@ -357,7 +358,7 @@ pub fn minimal_acl_rules() -> &'static [String] {
 }
 
 fn rules_for(url: Option<&str>) -> Vec<String> {
-    let acl = claimlock::store::doctor::minimal_acl(None, url.map(Into::into));
+    let acl = claimlock::testing::minimal_acl(None, url.map(Into::into));
     let acl = acl.unwrap();
     let rules = acl
         .lines()

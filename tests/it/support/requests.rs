@@ -1,6 +1,6 @@
 //! Requests with defaults for everything but the key and the caller's name.
 
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use std::time::Duration;
 
 /// A valid token (at least 16 characters) for a short name.

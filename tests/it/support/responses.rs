@@ -1,6 +1,6 @@
 //! Extracts the expected outcome from the result of a raw gRPC call.
 
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt;
 
@@ -22,8 +22,6 @@ expected! {
     claimed: ClaimResponse, claim_response::Outcome::Claimed => Claimed;
     in_flight: ClaimResponse, claim_response::Outcome::InFlight => InFlight;
     replay: ClaimResponse, claim_response::Outcome::Replay => Replay;
-    mismatch: ClaimResponse, claim_response::Outcome::Mismatch => Mismatch;
-    completed: CompleteResponse, complete_response::Outcome::Completed => Completed;
     acquired: AcquireLockResponse, acquire_lock_response::Outcome::Acquired => LockAcquired;
     held: AcquireLockResponse, acquire_lock_response::Outcome::Held => LockHeld;
     released: ReleaseLockResponse, release_lock_response::Outcome::Released => Released;

@@ -3,10 +3,10 @@
 use super::calls::{get_claim, get_lock};
 use super::redis::RedisServer;
 use super::{eventually, free_address, logs, saw};
-use claimlock::app::{self, Listeners};
-use claimlock::config::{RedisUrl, Settings};
-use claimlock_client::internal::proto::admin_service_client::AdminServiceClient;
-use claimlock_client::internal::proto::coordination_service_client::CoordinationServiceClient;
+use claimlock::testing::{Config, RedisUrl};
+use claimlock::testing::{Listeners, ServeError, serve};
+use claimlock_client::proto::admin_service_client::AdminServiceClient;
+use claimlock_client::proto::coordination_service_client::CoordinationServiceClient;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Settings with a store timeout that never expires in a passing test.
 ///
 /// Not for a test that waits for an outage to be noticed, which can take a whole store timeout: longer than `eventually` waits.
-pub fn patient() -> Settings {
-    Settings {
+pub fn patient() -> Config {
+    Config {
         store_timeout: super::BOUND,
-        ..Settings::default()
+        ..Config::default()
     }
 }
 
@@ -42,7 +42,7 @@ pub struct Service {
     pub grpc: SocketAddr,
     pub http: SocketAddr,
     shutdown: CancellationToken,
-    running: JoinHandle<Result<(), app::Error>>,
+    running: JoinHandle<Result<(), ServeError>>,
 }
 
 impl Service {
@@ -51,27 +51,27 @@ impl Service {
         Self::with(redis, store_timeout(STORE_TIMEOUT)).await
     }
 
-    pub async fn with(redis: &RedisServer, settings: Settings) -> Self {
+    pub async fn with(redis: &RedisServer, settings: Config) -> Self {
         let service = Self::at(&redis.url(), settings).await;
         service.wait_until_ready().await;
         service
     }
 
     /// Reuses the gRPC address of a stopped instance.
-    pub async fn on(grpc: SocketAddr, redis: &RedisServer, settings: Settings) -> Self {
+    pub async fn on(grpc: SocketAddr, redis: &RedisServer, settings: Config) -> Self {
         let service = Self::listening(grpc, &redis.url(), settings).await;
         service.wait_until_ready().await;
         service
     }
 
     /// Does not wait for readiness, so Redis may be unreachable.
-    pub async fn at(redis_url: &str, settings: Settings) -> Self {
+    pub async fn at(redis_url: &str, settings: Config) -> Self {
         Self::listening(free_address(), redis_url, settings).await
     }
 
-    async fn listening(grpc: SocketAddr, redis_url: &str, settings: Settings) -> Self {
+    async fn listening(grpc: SocketAddr, redis_url: &str, settings: Config) -> Self {
         logs::show_on_failure();
-        let settings = Settings {
+        let settings = Config {
             grpc_addr: grpc,
             http_addr: free_address(),
             redis_url: Some(RedisUrl::parse(redis_url).unwrap()),
@@ -81,7 +81,7 @@ impl Service {
         let address = |listener: &tokio::net::TcpListener| listener.local_addr().unwrap();
         let (grpc, http) = (address(&listeners.grpc), address(&listeners.http));
         let shutdown = CancellationToken::new();
-        let running = tokio::spawn(app::run(settings, listeners, shutdown.clone()));
+        let running = tokio::spawn(serve(settings, listeners, shutdown.clone(), |_| ()));
         Self {
             grpc,
             http,
@@ -120,7 +120,7 @@ impl Service {
     }
 
     /// Shuts down gracefully.
-    pub async fn stop(mut self) -> Result<(), app::Error> {
+    pub async fn stop(mut self) -> Result<(), ServeError> {
         self.shutdown.cancel();
         (&mut self.running).await.unwrap()
     }
@@ -179,17 +179,17 @@ pub async fn assert_absent(admin: &mut Admin, name: &str) {
     assert_eq!(found.await.into_inner().lock, None);
 }
 
-pub fn store_timeout(timeout: Duration) -> Settings {
-    Settings {
+pub fn store_timeout(timeout: Duration) -> Config {
+    Config {
         store_timeout: timeout,
-        ..Settings::default()
+        ..Config::default()
     }
 }
 
 /// Disables batching, so that each call runs one script.
-pub fn unbatched(settings: Settings) -> Settings {
-    Settings {
-        redis_calls_at_once: 1,
+pub fn unbatched(settings: Config) -> Config {
+    Config {
+        redis_batch_size: 1,
         ..settings
     }
 }

@@ -6,7 +6,7 @@ use super::metrics::Scrape;
 use super::postgres::Postgres;
 use super::redis::{Dump, RedisOptions, RedisServer};
 use super::service::Service;
-use claimlock::config::{LockQuorum, RedisUrl, Settings};
+use claimlock::testing::{Config, LockQuorum, RedisUrl};
 use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ impl Stores {
     }
 
     /// Adds the ledger or the quorum to these settings.
-    pub fn configure(&self, mut settings: Settings) -> Settings {
+    pub fn configure(&self, mut settings: Config) -> Config {
         if let Some(url) = &self.ledger_url {
             settings.ledger = ledger::access(url);
         }
@@ -93,12 +93,12 @@ impl Stores {
     }
 
     /// Starts a server instance, and waits until it serves claims and locks.
-    pub async fn serve(&self, settings: Settings) -> Service {
+    pub async fn serve(&self, settings: Config) -> Service {
         self.serve_at(&self.redis.url(), settings).await
     }
 
     /// Like [`Self::serve`], with another route to Redis, such as a proxy.
-    pub async fn serve_at(&self, redis_url: &str, settings: Settings) -> Service {
+    pub async fn serve_at(&self, redis_url: &str, settings: Config) -> Service {
         let service = Service::at(redis_url, self.configure(settings)).await;
         service.wait_until_ready().await;
         service.wait_for_redis().await;

@@ -12,7 +12,7 @@ use super::certificates::certificates;
 use super::eventually;
 use super::redis::{ADMIN, PASSWORD, RedisOptions, RedisServer, SERVICE, ServerMode};
 use super::service::{STORE_TIMEOUT, Service, store_timeout};
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use endpoint::Endpoint;
 use futures_util::future::join_all;
 use std::path::PathBuf;
@@ -154,7 +154,7 @@ impl Topology {
         self.serve_with(store_timeout(STORE_TIMEOUT)).await
     }
 
-    pub async fn serve_with(&self, mut settings: Settings) -> Service {
+    pub async fn serve_with(&self, mut settings: Config) -> Service {
         settings.redis_access.ca_file = self.ca_file();
         let service = Service::at(&self.url(), settings).await;
         service.wait_until_ready().await;

@@ -35,13 +35,14 @@ def inputs() -> set[Path]:
     # Cargo loads every workspace member, and fails if one has no target.
     members = re.search(r"^members = \[(.*?)\]", (ROOT / "Cargo.toml").read_text(), re.MULTILINE | re.DOTALL)
     names = ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml", ".cargo/config.toml"]
-    for member in re.findall(r'"(.*?)"', members[1]):
+    for member in (path for pattern in re.findall(r'"(.*?)"', members[1]) for path in ROOT.glob(pattern)):
         names += [f"{member}/Cargo.toml", f"{member}/src/lib.rs", f"{member}/src/main.rs"]
     # Dependency files list each source as a rule of its own. Those of test builds name no .rlib.
     for pattern, containing in [
         ("deps/claimlock-*.d", "src/main.rs"),
         ("deps/claimlock-*.d", ".rlib:"),
         ("deps/claimlock_client-*.d", ".rlib:"),
+        *((f"deps/claimlock_{crate.name}-*.d", ".rlib:") for crate in (ROOT / "crates").iterdir()),
         ("build/claimlock-*/build_script_build-*.d", "build.rs"),
     ]:
         names += re.findall(r"^(.+):$", newest(pattern, containing), re.MULTILINE)

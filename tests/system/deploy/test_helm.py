@@ -15,8 +15,7 @@ from stores import create_certificates, postgres
 from support import ROOT, claimlock, code_blocks, daemon, eventually, once, redis, run
 
 CHART = ROOT / "deploy/helm/claimlock"
-# The released commits that have a chart.
-RELEASES = ["8162bfa", "fe242b28", "01565665", "7cf57a88", "cdc01e61"]
+PREVIOUS_RELEASE = "8f129467"  # 0.7.0
 REDIS = "redis.url=redis://127.0.0.1:1"
 LEDGER = "ledger.url=postgres://claimlock@127.0.0.1:1/claimlock"
 QUORUM = "lockQuorum.urls={redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3}"
@@ -59,15 +58,12 @@ def chart(cluster, tmp_path_factory):
     return archive
 
 
-def chart_at(commit, directory):
-    run("git", "archive", "--output", directory / "deploy.tar", commit, "deploy", cwd=ROOT)
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("released")
+    run("git", "archive", "--output", directory / "deploy.tar", PREVIOUS_RELEASE, "deploy", cwd=ROOT)
     run("tar", "xf", "deploy.tar", cwd=directory)
     return directory / CHART.relative_to(ROOT)
-
-
-@pytest.fixture(scope="module", params=RELEASES)
-def released(request, tmp_path_factory):
-    return chart_at(request.param, tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture
@@ -278,6 +274,13 @@ def test_only_a_config_change_restarts_pods(namespace, chart):
     assert template_after("config.max-wait=1m") != before
 
 
+def test_old_pods_keep_their_rules_when_service_accounts_are_disabled(namespace, chart):
+    install(namespace, chart, "auth.serviceAccounts.enabled=true")
+    rules = namespace.get("configmap", "claimlock")["data"]
+    install(namespace, chart, "auth.serviceAccounts.enabled=false")
+    assert namespace.get("configmap", "claimlock")["data"] == rules
+
+
 def test_a_public_issuer_is_not_sent_the_api_token(namespace, chart):
     install(namespace, chart, "auth.serviceAccounts.enabled=true", "auth.serviceAccounts.jwksUrl=https://127.0.0.1:1/k")
     assert "jwks-token-file" not in namespace.get("configmap", "claimlock")["data"]["credentials.toml"]
@@ -341,9 +344,9 @@ def test_a_new_address_needs_all_pods_stopped(namespace, chart, released):
     assert "field is immutable" in namespace.helm("rollback", "claimlock", "1").stderr
 
 
-@pytest.mark.parametrize("previous", ["chart", *RELEASES])
-def test_a_config_typo_spares_old_pods(namespace, chart, previous, tmp_path_factory, tmp_path):
-    old_chart = chart if previous == "chart" else chart_at(previous, tmp_path_factory.mktemp("released"))
+@pytest.mark.parametrize("previous", ["chart", "released"])
+def test_a_config_typo_spares_old_pods(namespace, chart, previous, request, tmp_path):
+    old_chart = request.getfixturevalue(previous)
     with redis("--appendonly", "yes") as port:
         settings = f"redis.url=redis://127.0.0.1:{port},drain.delaySeconds=0"
         install(namespace, old_chart, settings, "auth.serviceAccounts.enabled=true")
@@ -360,8 +363,10 @@ def spread_constraints(namespace):
 
 
 def test_an_upgrade_leaves_spreading_to_the_scheduler(namespace, chart, released):
-    install(namespace, released, REDIS)
-    assert len(spread_constraints(namespace)) == 2
+    # A release that was first installed before 0.7.0 can still have the default of that time among its values.
+    soft = {"maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
+    carried = [soft | {"topologyKey": key} for key in ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]]
+    install(namespace, released, REDIS, values=json.dumps({"topologySpreadConstraints": carried}))
     for values in ["--reuse-values", REDIS]:
         install(namespace, chart, values)
         assert spread_constraints(namespace) is None
@@ -373,7 +378,7 @@ def test_own_spread_constraints_are_kept(namespace, chart, released):
     selective = soft | {"topologyKey": "rack", "labelSelector": {"matchLabels": {"team": "payments"}}}
     install(namespace, released, REDIS, values=json.dumps({"topologySpreadConstraints": [soft, hard, selective]}))
     expected = spread_constraints(namespace)
-    expected[0]["matchLabelKeys"] = ["pod-template-hash"]
+    assert [constraint.get("matchLabelKeys") for constraint in expected] == [["pod-template-hash"], None, None]
     install(namespace, chart, "--reuse-values")
     assert spread_constraints(namespace) == expected
     # The API server admits the new revision's first pod.

@@ -174,15 +174,11 @@ class Case:
             requests *= 2
         is_paid, is_pending = outcome == "ordered", outcome == "pending"
         left = map(int, (is_paid, is_pending and not self.has_stored_result, is_pending))
+        new_result = {"id": self.payment_id, "paid": is_paid}
         if got != (expected := summary.format(outcome, requests, self.expected_charges, *left)):
             self.fail(f"got {got}; expected {expected}")
-        elif result and not self.has_stored_result and json.loads(result) != self.new_result(is_paid):
+        elif result and not self.has_stored_result and json.loads(result) != new_result:
             self.fail(f"it stored {result}")
-
-    def new_result(self, is_paid):
-        status = {"status": self.payments[0]["status"]}
-        old_members = {"python": status, "java": status, "go": {"declined": not is_paid}}
-        return {"id": self.payment_id, "paid": is_paid, **old_members.get(self.suite.language, {})}
 
     def fail(self, message):
         self.suite.failures.append(f"{self.name}: {message}")

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 import psycopg
 import pytest
-from database import ORDERS, SCHEMA, SCHEMA_1, STATEMENTS, LossyProxy, instrumented
-from shop import SERVICES, SOURCE
-from support import ROOT, until
+from database import ORDERS, SCHEMA, STATEMENTS, LossyProxy, instrumented
+from shop import SERVICES
+from support import until
 
 STARVATION_TIMEOUT = 0.5
 POOL_SIZE = 3
@@ -162,12 +162,9 @@ def test_restart(shop, postgres, worker, stages, key):
     assert_finished(shop, worker, keys.values())
 
 
-@pytest.mark.parametrize(
-    "schema", [pytest.param(SCHEMA_1, id="schema-1") if SOURCE == ROOT else pytest.param(SCHEMA, id="released")]
-)
-def test_control(shop, postgres, language, key, schema):
+def test_control(shop, postgres, language, key):
     """Without withdrawals, a lost reply leaves a call that was never sent."""
-    url = postgres.create_database(schema, ORDERS, instrumented("intend"))
+    url = postgres.create_database(SCHEMA, ORDERS, instrumented("intend"), "DROP FUNCTION claimlock_withdraw")
     with LossyProxy(url) as proxy, warm_worker(shop, language, DATABASE_URL=proxy.url) as worker:
         proxy.faults[f"intend {key}"] = "commit"
         until(lambda: worker.post(key), lambda _: shop.provider.visits[key].count("find") == 10)

@@ -1,26 +1,28 @@
-"""Today's clients and server continue what the releases wrote, before and after the upgrade of their schema."""
+"""Today's clients and server continue what the releases wrote, once their application schema is upgraded."""
 
 import gzip
 import json
 import os
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 from collector import Collector
-from database import ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3
-from shop import HTTP, SERVICES, SOURCE, WITH_RECEIPT, Shop
+from database import ORDERS, SCHEMA
+from shop import HTTP, LEASE, SERVICES, SOURCE, WITH_RECEIPT, Shop
 from support import ROOT, until
 
 from claimlock.testing import find_binary, start_claimlock
 
 COMPAT = ROOT / "tests/compat"
-# By format version: the release's schema, and then today's.
-SCHEMAS = {5: [SCHEMA_2, SCHEMA], 6: [SCHEMA_3, SCHEMA]}
-TABLES = ["claimlock_effects", "claimlock_fences", "orders"]
-TABLES_2 = [*TABLES, "claimlock_resumables", "claimlock_audit"]
+# The format version of the release that `RELEASE` in mk/compat.mk names.
+LATEST = 7
+# The format versions that have each fixture.
+VERSIONS = {"steps": [4, 7], "functions": [5, 7], "resends": [6, 7]}
+TABLES = ["claimlock_effects", "claimlock_fences", "orders", "claimlock_resumables", "claimlock_audit"]
 # How the provider responds to the first attempt, which leaves a step in each state.
 STATES = {"finished": ("committed", 500), "pending": ("charged", 504), "unsent": ("sending", 412)}
 # The same for a resumable function. A resumer has also failed on "tried", and an operator has resolved "allowed".
@@ -33,7 +35,7 @@ FUNCTION_STATES = {
     "mailed": ("mailed", 504),
 }
 MONTH_MS, HOUR_MS = "2592000000", "3600000"
-# The resend window of a function's calls under schema 3, and the provider's failures in each of its requests.
+# The resend window of a function's calls, and the provider's failures in each of its requests.
 RESEND_STATES = {
     "first": (MONTH_MS, [{"sending": 504}]),
     "later": (MONTH_MS, [{"mailing": 504}]),
@@ -44,21 +46,28 @@ RESEND_STATES = {
     # A background resumer has also failed on the first of these, and was killed while it ran the second.
     "postponed": (MONTH_MS, [{"recorded": 500}]),
     "unreported": (MONTH_MS, [{"recorded": 500}]),
+    # Since version 7. The resumer that took this one over was killed too.
+    "overtaken": (MONTH_MS, [{"recorded": 500}]),
     "expired": (HOUR_MS, [{"mailing": 504}]),
     "unkeyed": (None, [{"mailing": 504}]),
 }
 # Dates the recording one day ago, so that its functions are due and have not been given up.
 MOVE_TIMES = """
 WITH shift AS (SELECT now() - interval '1 day' - max(at) AS d FROM claimlock_effects),
-  steps AS (UPDATE claimlock_effects SET created_at = created_at + d, at = at + d FROM shift),
+  steps AS (
+    UPDATE claimlock_effects SET created_at = created_at + d, at = at + d, pending_since = pending_since + d,
+      resend_from = resend_from + d, resend_until = resend_until + d
+    FROM shift
+  ),
   changes AS (UPDATE claimlock_audit SET at = at + d FROM shift)
 UPDATE claimlock_resumables SET created_at = created_at + d, due_at = due_at + d, give_up_at = give_up_at + d FROM shift
 """
-# The same for the columns of schema 3. It must run first.
-MOVE_WINDOWS = """
-WITH shift AS (SELECT now() - interval '1 day' - max(at) AS d FROM claimlock_effects)
-UPDATE claimlock_effects SET resend_from = resend_from + d, resend_until = resend_until + d FROM shift
+# Whether a pending call's age counts from the stored time, and not from its creation or its latest try.
+AGE_IS_STORED = """
+SELECT abs(extract(EPOCH FROM clock_timestamp() - age - pending_since)) < 0.5
+FROM claimlock_pending AS p JOIN claimlock_effects USING (id) WHERE p.key = %s
 """
+records = pytest.mark.skipif("RECORD" not in os.environ, reason="rewrites a fixture: make compat-fixtures")
 
 
 @pytest.fixture
@@ -72,35 +81,33 @@ def load(version, name):
     return json.loads(gzip.decompress((COMPAT / f"v{version}/fixtures/{name}.json.gz").read_bytes()))
 
 
-def save(version, name, fixture):
-    (COMPAT / f"v{version}/fixtures/{name}.json.gz").write_bytes(gzip.compress(json.dumps(fixture, indent=1).encode()))
+def save(name, fixture):
+    (COMPAT / f"v{LATEST}/fixtures/{name}.json.gz").write_bytes(gzip.compress(json.dumps(fixture, indent=1).encode()))
 
 
 def run(*command, **variables):
     subprocess.run(command, env=os.environ | variables, check=True)
 
 
-def run_released_program(shop, version, language):
-    # Rust has no typed results. Its program is a part of clients/conformance/tests/clients.rs.
+def run_program(shop, language, name):
+    # Rust has no typed results.
     if language != "rust":
         variables = {"CLAIMLOCK_ENDPOINT": shop.server.endpoint, "DATABASE_URL": shop.database_url}
-        run(COMPAT / "run.sh", str(version), language, SOURCE / "clients", **variables)
+        run(COMPAT / "run.sh", language, name, SOURCE / "clients", **variables)
 
 
-def restore(shop, version):
-    fixture = load(version, "steps")
-    for table in fixture.keys() & TABLES_2:
-        shop.db.execute(f"TRUNCATE {table}")
+def restore(shop, version, name):
+    """Loads the rows into their release's schema, and upgrades it."""
+    shop.db.execute((COMPAT / f"v{version}/schema.sql").read_text())
+    fixture = load(version, name)
+    for table in fixture.keys() & TABLES:
         rows = json.dumps(fixture[table])
         shop.db.execute(f"INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, %s)", [rows])
     shop.db.execute("SELECT setval('orders_id_seq', max(id)) FROM orders")
-    for name, sent in (("charges", shop.provider.charges), ("mails", shop.provider.mails)):
-        sent.clear()
-        sent.update(fixture.get(name, {}))
-    if version >= 6:
-        shop.db.execute(MOVE_WINDOWS)
-    if version >= 5:
-        shop.db.execute(MOVE_TIMES)
+    shop.provider.charges.update(fixture["charges"])
+    shop.provider.mails.update(fixture.get("mails", {}))
+    shop.db.execute(SCHEMA)
+    shop.db.execute(MOVE_TIMES)
 
 
 def continue_rows(shop, worker):
@@ -123,15 +130,15 @@ def continue_rows(shop, worker):
 
 
 @pytest.mark.parametrize("language", SERVICES)
-def test_rows_are_continued(shop, language):
-    shop.db.execute(SCHEMA_1)
+@pytest.mark.parametrize("version", VERSIONS["steps"])
+def test_rows_are_continued(shop, version, language):
+    restore(shop, version, "steps")
     worker = shop.start_worker(language)
-    for schema in (SCHEMA_1, SCHEMA):
-        restore(shop, 4)
-        shop.db.execute(schema)
-        shop.lose_redis()
-        continue_rows(shop, worker)
-        run_released_program(shop, 4, language)
+    continue_rows(shop, worker)
+    for key in keys("rerun") if version >= 7 else []:
+        assert shop.column(AGE_IS_STORED, key) == [True], key
+        assert (worker.retry(key, rerun_after=HOUR_MS).status_code, shop.counts(key)) == (201, (1, 1)), key
+    run_program(shop, language, "steps")
 
 
 def keys(*endings):
@@ -161,23 +168,31 @@ def finish_functions(shop, worker):
 
 
 @pytest.mark.parametrize("language", SERVICES)
-def test_functions_are_finished(shop, language):
-    shop.db.execute(SCHEMA_2)
-    worker = shop.start_worker(language)
-    for schema in SCHEMAS[5]:
-        restore(shop, 5)
-        shop.db.execute(schema)
-        shop.lose_redis()
-        finish_functions(shop, worker)
-        run_released_program(shop, 5, language)
+@pytest.mark.parametrize("version", VERSIONS["functions"])
+def test_functions_are_finished(shop, version, language):
+    restore(shop, version, "functions")
+    finish_functions(shop, shop.start_worker(language))
+    run_program(shop, language, "functions")
+
+
+@pytest.mark.parametrize("language", SERVICES)
+def test_latest_schema_needs_no_upgrade(shop, language):
+    shop.db.execute((COMPAT / f"v{LATEST}/schema.sql").read_text())
+    assert_retry_finishes(shop, shop.start_worker(language), "new", runs=1)
 
 
 def start_background_resumer(shop, language):
     return shop.start_resumer(language, RESEND_WITHIN_MS=MONTH_MS, RESUME_DELAY_MS="50", STOP_TIMEOUT_MS="60000")
 
 
-def resend_calls(shop, worker, language):
+@pytest.mark.parametrize("language", SERVICES)
+@pytest.mark.parametrize("version", VERSIONS["resends"])
+def test_calls_are_resent_only_within_their_window(shop, version, language):
+    restore(shop, version, "resends")
+    worker = shop.start_worker(language, RESEND_WITHIN_MS=MONTH_MS)
     resumed, stuck = keys("later", "restarted", "resent", "postponed", "unreported"), keys("expired", "unkeyed")
+    if version >= 7:
+        resumed += keys("overtaken")
     everything = [*resumed, *stuck, *keys("first")]
     assert shop.unfinished(*everything) == set(everything)
     resumer = start_background_resumer(shop, language)
@@ -196,22 +211,11 @@ def resend_calls(shop, worker, language):
             "the resumer and the retry must both have looked it up"
         )
 
-    traces = {row["step"]["key"]: row["step"]["traceparent"] for row in load(6, "steps")["claimlock_resumables"]}
+    rows = load(version, "resends")["claimlock_resumables"]
+    traces = {row["step"]["key"]: row["step"]["traceparent"] for row in rows}
     query = "SELECT traceparent FROM claimlock_effects WHERE key = %s AND name = 'resumable:checkout'"
     for key in resumed:
         assert shop.column(query, key) == [traces[key]], key
-
-
-@pytest.mark.parametrize("language", SERVICES)
-def test_calls_are_resent_only_within_their_window(shop, language):
-    shop.db.execute(SCHEMA_3)
-    worker = shop.start_worker(language, RESEND_WITHIN_MS=MONTH_MS)
-    for schema in SCHEMAS[6]:
-        restore(shop, 6)
-        shop.db.execute(schema)
-        shop.lose_redis()
-        resend_calls(shop, worker, language)
-        run_released_program(shop, 6, language)
 
 
 def restore_deployments(shop, version, root):
@@ -229,38 +233,48 @@ def restore_deployments(shop, version, root):
 
 # The suite is selected by language.
 @pytest.mark.parametrize("language", ["python"])
-@pytest.mark.parametrize("version", SCHEMAS)
-def test_init_directory_still_works(shop, tmp_path, language, version):
+@pytest.mark.parametrize(
+    ("version", "rows"), [(each, name) for name in ("functions", "resends") for each in VERSIONS[name]]
+)
+def test_init_directory_still_works(shop, tmp_path, language, version, rows):
     restore_deployments(shop, version, tmp_path)
     hosts = tmp_path / "hosts"
     run("psql", "--no-psqlrc", shop.database_url, "--file", hosts / "database.sql")
     run("redis-cli", "-s", shop.redis_url.removeprefix("unix://"), "CONFIG", "SET", "appendonly", "yes")
     checked = f'claimlock_steps_check_ok{{database="{shop.db.info.dbname}"}} 1'
-    for schema in SCHEMAS[version]:
-        restore(shop, version)
-        shop.db.execute(schema)
-        with start_claimlock(flags=["--config", str(hosts / "server/claimlock.toml"), "--drain-delay=0s"]) as server:
-            until(lambda: HTTP.get(f"http://{server.http_addr}/metrics").text, lambda text: checked in text)
-            endpoint = {"CLAIMLOCK_ENDPOINT": f"https://{server.grpc_addr}"}
-            lines = (hosts / "application/claimlock.env").read_text().replace("/srv", str(tmp_path)).splitlines()
-            worker = shop.start_worker(language, **dict(line.split("=") for line in lines) | endpoint)
-            assert worker.retry(uuid4().hex, runs=1).status_code == 201
-            operator = {"CLAIMLOCK_CONFIG": hosts / "operator/claimlock.toml", "DATABASE_URL": shop.database_url}
-            run(COMPAT / "run.sh", str(version), "operator", SOURCE / "clients", **operator, **endpoint)
+    restore(shop, version, rows)
+    with start_claimlock(flags=["--config", str(hosts / "server/claimlock.toml"), "--drain-delay=0s"]) as server:
+        until(lambda: HTTP.get(f"http://{server.http_addr}/metrics").text, lambda text: checked in text)
+        endpoint = {"CLAIMLOCK_ENDPOINT": f"https://{server.grpc_addr}"}
+        lines = (hosts / "application/claimlock.env").read_text().replace("/srv", str(tmp_path)).splitlines()
+        worker = shop.start_worker(language, **dict(line.split("=") for line in lines) | endpoint)
+        assert worker.retry(uuid4().hex, runs=1).status_code == 201
+        operator = {"CLAIMLOCK_CONFIG": hosts / "operator/claimlock.toml"}
+        run(COMPAT / "run.sh", "cli", rows, SOURCE / "clients", **operator, **endpoint)
+
+    (hosts / "prometheus/reload.sh").unlink(missing_ok=True)
+    run(find_binary(), "update-scripts", hosts)
+    assert (hosts / "prometheus/reload.sh").exists()
+    assert "127.0.0.1:7420" in (hosts / "install.sh").read_text()
 
 
-def records(commit):
-    return pytest.mark.skipif(os.environ.get("RECORD") != commit, reason="rewrites a fixture: make compat-fixtures")
-
-
-def dump(shop, tables):
-    rows = {table: shop.column(f"SELECT to_json(row) FROM {table} AS row") for table in tables}
+def dump(shop):
+    rows = {table: shop.column(f"SELECT to_json(row) FROM {table} AS row") for table in TABLES}
     return rows | {"charges": shop.provider.charges, "mails": shop.provider.mails}
 
 
-@records("01565665")
+def rerun_call(shop, worker, key):
+    """Leaves a pending call whose first try had no effect, and whose second was run again."""
+    for status in (412, 504, 504):
+        shop.provider.fail(key, "sending", status)
+        assert not worker.post(key, rerun_after=LEASE * 1000).is_success
+        time.sleep(LEASE + 0.1)
+    assert shop.column("SELECT tries FROM claimlock_pending WHERE key = %s", key) == [3]
+
+
+@records
 def test_record_steps(shop):
-    shop.db.execute(SCHEMA_1)
+    shop.db.execute(SCHEMA)
     for language in SERVICES:
         worker = shop.start_worker(language)
         for state, fault in STATES.items():
@@ -269,18 +283,17 @@ def test_record_steps(shop):
             assert not worker.post(key).is_success
             assert (shop.is_pending(key), any(shop.counts(key))) == (state == "pending", state != "unsent")
         assert worker.post(f"{language}-fenced", f"fence:{language}").status_code == 201
-        run_released_program(shop, 4, language)
+        rerun_call(shop, worker, f"{language}-rerun")
+        run_program(shop, language, "steps")
 
-    # The programs write these steps again in each test.
-    shop.db.execute("DELETE FROM claimlock_effects WHERE name LIKE 'new%'")
     # Tokens follow the clock. Earlier ones also suit a machine whose clock is behind this one.
     shop.db.execute("UPDATE claimlock_fences SET token = token / 2")
-    save(4, "steps", dump(shop, TABLES))
+    save("steps", dump(shop))
 
 
-@records("7cf57a88")
+@records
 def test_record_functions(shop):
-    shop.db.execute(SCHEMA_2)
+    shop.db.execute(SCHEMA)
     faults = {f"{state}-{how}": fault for state, fault in FUNCTION_STATES.items() for how in ("retried", "resumed")}
     allowed = []
     for language in SERVICES:
@@ -295,14 +308,14 @@ def test_record_functions(shop):
                 assert shop.resume(worker, key) == {"finished": 0, "failed": 1}
             elif state.startswith("allowed"):
                 allowed.append(shop.provider.references[key])
-        run_released_program(shop, 5, language)
+        run_program(shop, language, "functions")
 
     # This makes the functions due, so it follows the resumers.
     for reference in allowed:
         flags = ["--force", "--yes", "--reason=not sent", "--steps-database-url", shop.database_url]
         shop.cli("steps", "allow-retry", reference, *flags).check_returncode()
     shop.db.execute("UPDATE claimlock_audit SET operator = 'operator@host'")
-    save(5, "steps", dump(shop, TABLES_2))
+    save("functions", dump(shop))
 
 
 def interrupt_functions(shop, workers, language):
@@ -314,20 +327,26 @@ def interrupt_functions(shop, workers, language):
             assert workers[window].post(key, WITH_RECEIPT, runs=1).status_code == 409
             shop.lose_redis()
 
-    postponed, unreported = f"{language}-postponed", f"{language}-unreported"
+    postponed, unreported, overtaken = (f"{language}-{state}" for state in ("postponed", "unreported", "overtaken"))
     shop.provider.fail(postponed, "committed", 500)
-    hold = shop.provider.hold(unreported, "committed")
-    shop.make_due(postponed, unreported)
-    resumer = start_background_resumer(shop, language)
+    shop.make_due(postponed)
     is_reported = "SELECT tries > 0 AND step->'is_unreported' IS NULL FROM claimlock_resumables WHERE step->>'key' = %s"
-    until(lambda: hold.reached.is_set() and shop.column(is_reported, postponed) == [True])
-    resumer.kill()
-    hold.release(500)
+    for held in ([unreported, overtaken], [overtaken]):
+        holds = [shop.provider.hold(key, "committed") for key in held]
+        shop.make_due(*held)
+        resumer = start_background_resumer(shop, language)
+        for hold in holds:
+            until(hold.reached.is_set)
+        until(lambda: shop.column(is_reported, postponed) == [True])
+        resumer.kill()
+        for hold in holds:
+            hold.release(500)
+    assert shop.column("SELECT step->>'taken_over_at' FROM claimlock_resumables WHERE step->>'key' = %s", overtaken)[0]
 
 
-@records("cdc01e61")
+@records
 def test_record_resends(shop):
-    shop.db.execute(SCHEMA_3)
+    shop.db.execute(SCHEMA)
     collector = shop.enter_context(Collector())
     for language in SERVICES:
         tracing = {
@@ -343,18 +362,13 @@ def test_record_resends(shop):
         interrupt_functions(shop, workers, language)
         for worker in workers.values():
             worker.kill()
-    save(6, "steps", dump(shop, TABLES_2))
-    # The programs store nothing for later. This shows that they work with their own release.
-    for language in SERVICES:
-        run_released_program(shop, 6, language)
+    save("resends", dump(shop))
 
 
-@pytest.mark.parametrize(
-    "version", [pytest.param(5, marks=records("7cf57a88")), pytest.param(6, marks=records("cdc01e61"))]
-)
-def test_record_init(tmp_path, version):
+@records
+def test_record_init(tmp_path):
     database = "--steps-database-url=postgres://postgres@127.0.0.1:1/recorded_database"
     for name, flag in (("hosts", "--host=127.0.0.1"), ("helm", "--kubernetes=shop")):
         run(find_binary(), "init", tmp_path / name, flag, database, "--redis-url=redis://127.0.0.1:1")
     files = {str(path.relative_to(tmp_path)): path for path in sorted(tmp_path.rglob("*")) if path.is_file()}
-    save(version, "init", {name: path.read_text().replace(str(tmp_path), "/srv") for name, path in files.items()})
+    save("init", {name: path.read_text().replace(str(tmp_path), "/srv") for name, path in files.items()})

@@ -3,7 +3,6 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from database import ORDERS, SCHEMA_1, SCHEMA_2
 from shop import SERVICES, WITH_RECEIPT
 from support import until
 
@@ -81,12 +80,3 @@ def test_first_try_arrives_after_the_resend(shop, worker, key, monkeypatch, hono
             hold.release()
         first.result()
     assert shop.counts(key) == (charges, 1)
-
-
-@pytest.mark.parametrize(("schema", "options"), [(SCHEMA_1, {}), (SCHEMA_2, {"runs": 1})], ids=["1", "2"])
-def test_older_schema_refuses_before_sending(shop, postgres, language, key, schema, options):
-    worker = shop.start_worker(language, DATABASE_URL=postgres.create_database(schema, ORDERS), **RESEND)
-    assert worker.retry("warm-up", "send:claimed").status_code == 201
-    reply = worker.post(key, **options)
-    worker.kill()
-    assert (reply.status_code, shop.provider.visits[key]) == (500, ["claimed"]), reply.text

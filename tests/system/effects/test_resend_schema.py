@@ -108,7 +108,6 @@ def test_window(db, step, events, is_resent):
         (4, "rerun unsent 9h rerun 2h rerun 2h rerun 1h", 5, 1),
         (4, "send 2h send 2h allow-retry send 1h", 1, 1),
         (4, "send 2h send 2h allow-retry send 2h send 1h", 3, 1),
-        (3, "send 2h send 1h", 1, 1),  # the control
         (3, "send 2h send 1h upgrade", 3, 1),
         (3, "send unsent 9h send 2h send 1h upgrade send", 3, 0),
         (3, "rerun unsent 9h rerun 2h upgrade rerun 1h", 3, 1),
@@ -125,6 +124,13 @@ def test_age(shop, create, step, key, tmp_path, schema, events, age, try_age):
     [line] = Terminal(shop, tmp_path).json(command)
     seconds = [line["ageSeconds"], *db.value(AGES), line["tryAgeSeconds"]]
     assert [each // 3600 for each in seconds] == [age] * 3 + [try_age] * 2
+
+
+def test_age_control(create, step, key):
+    """Schema 3 counts from the latest try."""
+    db = create(SCHEMA_3)
+    play(db, partial(step, id=key), "send 2h send 1h")
+    assert [each // 3600 for each in db.value(AGES)] == [1, 1, 1]
 
 
 def test_operator_is_stopped_by_the_latest_try(shop, db, key, tmp_path):

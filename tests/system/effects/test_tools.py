@@ -249,9 +249,9 @@ def test_doctor_needs_only_counts(shop, terminal, interrupt):
                 db.execute(f"SELECT FROM claimlock_{relation}")
 
 
-def test_several_databases(shop, postgres, terminal, change):
+def test_several_databases(shop, postgres, terminal):
     url = postgres.create_database(
-        *("CREATE SCHEMA old; SET search_path = old", SCHEMA_1, HISTORY % 100),
+        *("CREATE SCHEMA old; SET search_path = old", SCHEMA_1, HISTORY % 100, SCHEMA),
         *("CREATE SCHEMA new; SET search_path = new", SCHEMA),
     )
     # It accepts connections, and never responds.
@@ -272,7 +272,6 @@ def test_several_databases(shop, postgres, terminal, change):
     [first, *others] = terminal.json("claimlock steps ls -o json")
     assert len(others) == 9
     assert "write order: committed" in terminal.run(f"claimlock steps get {first['reference']}")
-    assert "need version 2" in change(f"record {first['reference']} {PAID}", 2)
     assert "was not found" in terminal.run(f"claimlock steps ls --steps-database-url {url}", 2)
 
 

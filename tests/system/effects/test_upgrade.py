@@ -1,14 +1,13 @@
 """Upgrades of the schema, under clients that have only the privileges that the older version needed."""
 
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3, Connection, fails
-from shop import SERVICES, SOURCE
-from support import ROOT, run, until
+from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3, fails
+from runs import HOUR, Run
+from support import run, until
 
 OLD = {1: SCHEMA_1, 2: SCHEMA_2, 3: SCHEMA_3}
 # The role owns nothing, and may call only the functions that exist now.
@@ -26,32 +25,44 @@ ALL_PENDING = (
 )
 
 
-@pytest.fixture(scope="module", params=OLD)
-def version(request):
-    return request.param
+@pytest.mark.parametrize("version", OLD)
+def test_under_load(create, step, version):
+    """A stalled transaction delays the upgrade, but the upgrade does not pass that delay on to payments.
 
+    Today's clients refuse these schemas, so the test sends the statements of the clients that run during the upgrade.
+    """
+    owner = create(OLD[version], ORDERS, PRIVILEGES)
+    if version > 1:
+        owner.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON claimlock_resumables TO application")
+    owner.execute(HISTORY, [20_000])
+    paid, done = [], threading.Event()
 
-@pytest.fixture(scope="module")
-def database_url(postgres, version):
-    if version == 1:
-        return postgres.create_database(SCHEMA_1, ORDERS, PRIVILEGES)
-    functions = "GRANT SELECT, INSERT, UPDATE, DELETE ON claimlock_resumables TO application"
-    return postgres.create_database(OLD[version], ORDERS, PRIVILEGES, functions)
+    def connect():
+        db = owner.another()
+        db.execute("SET ROLE application")
+        return db
 
+    def pay(db):
+        key = uuid4().hex
+        charge, order = (step(name, claim=key, key=key, id=key + name) for name in ("charge", "order"))
+        if version > 1:
+            own = step("resumable:f", claim=key, key=key, id=key, function="f", version=2)
+            function = Run(db, own | {"delay_ms": HOUR, "give_up_ms": 72 * HOUR})
+            db.call("open", function.step, "{}")
+            charge, order = function.own("charge"), function.own("order") | {"done": ["charge"]}
+        assert db.call("intend", charge, 0)["action"] == "run"
+        db.call("confirm", charge, 1)
+        db.call("record", charge, 1, "1", "")
+        assert db.once(order)["action"] == "run"
+        if version > 1:
+            function.done = ["charge", "order"]
+            assert function.close() == "1"
+        paid.append(key)
 
-def test_under_load(shop, database_url, version, key):
-    """A stalled transaction delays the upgrade, but the upgrade does not pass that delay on to payments."""
-    shop.db.execute(HISTORY, [20_000])
-    url = database_url.replace("postgres@", "application@")
-    workers = [shop.start_worker(each, DATABASE_URL=url) for each in (["python"] if SOURCE == ROOT else SERVICES)]
-    paid, done, options = [], threading.Event(), {"runs": 1} if version > 1 else {}
-
-    def buy(worker):
-        while not done.is_set():
-            order = uuid4().hex
-            assert worker.retry(order, **options).json() == shop.effects(order)
-            paid.append(order)
-            time.sleep(0.05)
+    def buy():
+        with connect() as db:
+            while not done.wait(0.05):
+                pay(db)
 
     def monitor():
         """It locks a view and then its tables, which could deadlock with the upgrade."""
@@ -60,32 +71,32 @@ def test_under_load(shop, database_url, version, key):
                 db.execute("TABLE claimlock_backlog" if version > 1 else "TABLE claimlock_pending")
 
     def wait_for_payments():
-        target = len(paid) + 10 * len(workers)
+        target = len(paid) + 20
         until(lambda: len(paid) >= target or [buyer.result() for buyer in buyers if buyer.done()])
 
-    with ThreadPoolExecutor(16) as threads, Connection.connect(database_url, autocommit=True) as owner:
-        holds = [shop.provider.hold(key + point, point) for point in ("written", "sending")]
+    with ThreadPoolExecutor() as threads, connect() as stalled:
+        stalled.call("intend", call := step("call"), 0)
+        buyers = [threads.submit(each) for each in (buy, buy, monitor)]
         try:
-            stalled = [threads.submit(workers[0].post, key + point, **options) for point in ("written", "sending")]
-            until(lambda: [hold.reached.is_set() for hold in holds], all)
-            buyers = [threads.submit(buy, worker) for worker in workers * 2] + [threads.submit(monitor)]
-            upgrade = threads.submit(owner.execute, SCHEMA)
-            wait_for_payments()
-            assert not upgrade.done()
-            holds[0].release()
+            with stalled.transaction():
+                assert stalled.once(step("order"))["action"] == "run"
+                upgrade = threads.submit(owner.execute, SCHEMA)
+                wait_for_payments()
+                assert not upgrade.done()
             upgrade.result()
-            assert shop.is_pending(key + "sending")
+            assert call["id"] in owner.value(PENDING)
             wait_for_payments()
         finally:
             done.set()
-            for hold in holds:
-                hold.release()
         for buyer in buyers:
             buyer.result()
-        assert [reply.result().status_code for reply in stalled] == [201, 201]
-    assert {shop.counts(order) for order in paid} == {(1, 1)}
-    assert len(shop.column("SELECT id FROM claimlock_pending")) == 10
-    assert shop.column("SELECT has_function_privilege('application', 'claimlock_withdraw(text)', 'EXECUTE')") == [True]
+        stalled.call("record", call, 1, "1", "")
+    finished = (
+        "SELECT count(*) FROM claimlock_effects WHERE key = ANY (%s) AND name IN ('charge', 'order') AND result = '1'"
+    )
+    assert owner.value(finished, paid) == 2 * len(paid)
+    assert len(owner.value(PENDING)) == 10
+    assert owner.value("SELECT has_function_privilege('application', 'claimlock_withdraw(text)', 'EXECUTE')")
 
 
 @pytest.mark.parametrize("old", OLD.values(), ids=OLD)

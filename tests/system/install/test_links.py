@@ -30,7 +30,6 @@ def read(package: Path, member: str) -> str:
         ("claimlock-{}.tar.gz", "claimlock-{}/PKG-INFO", "clients/python"),
         ("claimlock-client-{}.tgz", "package/README.md", "clients/typescript"),
         ("claimlock-client-{}.crate", "claimlock-client-{}/README.md", "clients/rust"),
-        ("claimlock-{}.crate", "claimlock-{}/README.md", "."),
     ],
 )
 def test_links_are_absolute_and_exist(package: str, member: str, directory: str) -> None:

@@ -8,37 +8,24 @@ from packages import DIST, HERE, LICENSE, VERSION, run
 
 from claimlock.testing import start_claimlock
 
-CRATES = ["claimlock-client", "claimlock"]
-
 
 @pytest.fixture(scope="module")
-def crates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with both crates, unpacked."""
-    directory = tmp_path_factory.mktemp("crates")
-    for name in CRATES:
-        (directory / name).mkdir()
-        # -m: with the archive's fixed timestamps, Cargo could reuse the build of an earlier run.
-        run(directory / name, "tar --strip-components=1 -xmf", DIST / f"{name}-{VERSION}.crate")
+def crate(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The client's crate, unpacked."""
+    directory = tmp_path_factory.mktemp("crate")
+    # -m: with the archive's fixed timestamps, Cargo could reuse the build of an earlier run.
+    run(directory, "tar --strip-components=1 -xmf", DIST / f"claimlock-client-{VERSION}.crate")
     return directory
 
 
-@pytest.mark.parametrize("name", CRATES)
-def test_the_crate_ships_the_licence(crates: Path, name: str) -> None:
-    assert (crates / name / "LICENSE").read_text() == LICENSE
+def test_the_crate_ships_the_licence(crate: Path) -> None:
+    assert (crate / "LICENSE").read_text() == LICENSE
 
 
 @pytest.mark.parametrize("source", ["crate", "git"])
-def test_the_server_and_client_make_a_first_claim(source: str, repository: Path, crates: Path, tmp_path: Path) -> None:
-    install = "cargo install --debug --locked --root ."
-    if source == "crate":
-        dependency = f'path = "{crates / "claimlock-client"}"'
-        patch = f"--config=patch.crates-io.claimlock-client.{dependency}"
-        # The packaged lock file expects the client in a registry.
-        run(crates / "claimlock", "cargo update --workspace", patch)
-        run(tmp_path, install, patch, "--path", crates / "claimlock")
-    else:
-        dependency = f'git = "{repository.as_uri()}"'
-        run(tmp_path, install, "--git", repository.as_uri(), "claimlock")
+def test_the_server_and_client_make_a_first_claim(source: str, repository: Path, crate: Path, tmp_path: Path) -> None:
+    run(tmp_path, "cargo install --debug --locked --root . --git", repository.as_uri(), "claimlock")
+    dependency = f'path = "{crate}"' if source == "crate" else f'git = "{repository.as_uri()}"'
 
     (tmp_path / "Cargo.toml").write_text(f"""
         package = {{ name = "first-claim", edition = "2024" }}

@@ -17,9 +17,10 @@ OIDC = ["ACTIONS_ID_TOKEN_REQUEST_URL", "ACTIONS_ID_TOKEN_REQUEST_TOKEN"]
 TOKENS = {"NPM_TOKEN": "stored", "PYPI_TOKEN": "stored", "CARGO_REGISTRY_TOKEN": "stored"}
 
 RELEASE = """
-mkdir -p dist claimlock claimlock{,-client}-1.2.3 io/claimlock/core/1.2.3 clients/{rust,go/gin} package
-touch {.,clients/rust}/README.md io/claimlock/core/1.2.3/core.{jar,pom} clients/go/{.,gin}/go.mod
-for crate in claimlock*-1.2.3; do echo absolute >$crate/README.md; tar -czf dist/$crate.crate $crate; done
+mkdir -p dist claimlock claimlock-client-1.2.3 io/claimlock/core/1.2.3 clients/{rust,go/gin} package
+touch clients/rust/README.md io/claimlock/core/1.2.3/core.{jar,pom} clients/go/{.,gin}/go.mod
+echo absolute >claimlock-client-1.2.3/README.md
+tar -czf dist/claimlock-client-1.2.3.crate claimlock-client-1.2.3
 echo '  repository: ghcr.io/o/n' >claimlock/values.yaml
 tar -czf dist/claimlock-1.2.3.tgz claimlock
 echo '{"cpu": ["x64"]}' >package/package.json
@@ -46,7 +47,7 @@ curl*/1.2.3*/1.2.3*http_code*) echo 404 ;;
 */status?id=id*) cat ~/state; cat ~/next >~/state ;;
 *'imagetools inspect'* | 'helm show'* | 'gh release view'*) exit 1 ;;
 'npm publish --userconfig'*) cat $3 ;;
-'cargo publish --manifest-path'*) echo cargo=$CARGO_REGISTRY_TOKEN $(cat ${3%/*}/{.,clients/rust}/README.md) ;;
+'cargo publish --manifest-path'*) echo cargo=$CARGO_REGISTRY_TOKEN $(cat ${3%/*}/clients/rust/README.md) ;;
 'twine upload'*) echo twine=$TWINE_PASSWORD ;;
 esac
 """
@@ -104,7 +105,7 @@ def when(call: str, then: str = "exit 1") -> dict[str, str]:
 def test_publishes_every_part(checkout: Path, tmp_path: Path, changes: dict[str, str], token: str) -> None:
     run = Publication(checkout, tmp_path, changes)
     assert (run.result.returncode, run.result.stderr, run.uploaded) == (0, "", list(UPLOADS))
-    assert f"_authToken={token}\ncargo={token} absolute absolute\ntwine={token}\n" in run.result.stdout
+    assert f"_authToken={token}\ncargo={token} absolute\ntwine={token}\n" in run.result.stdout
     assert token not in run.calls
     assert "DELETE" not in run.calls
     assert ":1.2.3-slim ghcr.io/o/n:1.2.3-abc-slim-amd64 ghcr.io/o/n:1.2.3-abc-slim-arm64" in run.calls
@@ -131,7 +132,7 @@ def test_publishes_every_part(checkout: Path, tmp_path: Path, changes: dict[str,
         (when("npmjs.org/claimlock-server", "echo 200"), "claimlock-server"),
         (when("pypi/claimlock-server", "pypi_has other"), "claimlock-server"),
         (when("simple/claimlock-server", "echo 404"), "PYPI_TOKEN"),
-        (when("crates/claimlock/", "echo 200"), "crates"),
+        (when("crates/claimlock-client/", "echo 200"), "crates"),
         (when("pypi.org/pypi", "pypi_has other"), "pypi"),
         (when("imagetools inspect", "true"), "images"),
         (when("helm show", "true"), "chart"),

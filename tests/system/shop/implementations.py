@@ -31,22 +31,22 @@ class Outside(StripePayments):
 
 
 @cache
-def command(language, directory):
+def command(language):
     if language == "python":
-        return [sys.executable, directory / "worker.py"]
+        return [sys.executable, HERE / "worker.py"]
     modules = ROOT / "clients/typescript/node_modules"
-    bundle = ROOT / "target/tmp/shop-worker.cjs" if directory == HERE else directory / "worker.cjs"
+    bundle = ROOT / "target/tmp/shop-worker.cjs"
     options = ["--bundle", "--platform=node", "--keep-names", f"--tsconfig={HERE}/tsconfig.json", f"--outfile={bundle}"]
-    run(modules / ".bin/esbuild", directory / "worker.mts", *options, env=os.environ | {"NODE_PATH": str(modules)})
+    run(modules / ".bin/esbuild", HERE / "worker.mts", *options, env=os.environ | {"NODE_PATH": str(modules)})
     return ["node", bundle]
 
 
 @contextmanager
-def worker(language, database_url, endpoint, outside_port, lease=30, root=ROOT, **environment):
-    """Runs the shop of the source tree at `root`. Ends with SIGKILL."""
-    path = os.pathsep.join(filter(None, [str(root / "examples/shop"), os.environ.get("PYTHONPATH")]))
+def worker(language, database_url, endpoint, outside_port, lease=30, **environment):
+    """Runs the shop. Ends with SIGKILL."""
+    path = os.pathsep.join(filter(None, [str(ROOT / "examples/shop"), os.environ.get("PYTHONPATH")]))
     with subprocess.Popen(
-        [*command(language, root / "tests/system/shop"), database_url, str(outside_port), str(lease)],
+        [*command(language), database_url, str(outside_port), str(lease)],
         env=os.environ | {"CLAIMLOCK_ENDPOINT": endpoint, "PYTHONPATH": path} | environment,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

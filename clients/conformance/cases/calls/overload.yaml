@@ -89,8 +89,7 @@
   callTimeout: 2
   standIn:
     Claim: &attempts
-      # Servers up to 0.3.0 have only the message.
-      - &retry {status: {code: UNAVAILABLE, reason: OVERLOADED, message: "busy; the request was not executed"}}
+      - &retry {status: {code: UNAVAILABLE, reason: OVERLOADED, metadata: {not_executed: "true"}}}
       - &final {status: {code: UNAVAILABLE, reason: OVERLOADED, metadata: {not_executed: "true"}, retryAfterMs: 60000}}
       - status: {code: UNAVAILABLE, reason: OVERLOADED}
       - *final

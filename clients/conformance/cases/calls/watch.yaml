@@ -36,7 +36,7 @@
 - name: observer retries and deduplicates
   standIn:
     WatchLock:
-      - status: {code: UNIMPLEMENTED, message: an older server}
+      - status: {code: INTERNAL, message: a bug}
       - response: {holder: {holder: one, fencingToken: "9"}}
       - response: {holder: {holder: repeat, fencingToken: "9"}}
       - response: {holder: {holder: two, fencingToken: "3"}}
@@ -47,13 +47,9 @@
     - event: {leader: {holder: two}}
     - noEvent: {event: leader, leader: {$oneOf: [null, {holder: repeat}]}}
 
-- name: leader query retries older server
-  callTimeout: 1
+- name: leader query does not retry UNIMPLEMENTED
   standIn:
-    WatchLock:
-      - status: {code: UNIMPLEMENTED, message: an older server}
-      - response: {holder: {holder: one, fencingToken: "9"}}
-      - status: {code: UNIMPLEMENTED, message: ""}
+    WatchLock: [status: {code: UNIMPLEMENTED, message: ""}]
   steps:
-    - {do: leader, with: {resource: r}, ok: {leader: {holder: one}}}
     - {do: leader, with: {resource: r}, error: {kind: UNIMPLEMENTED, message: {$contains: upgrade}}}
+    - {asked: WatchLock, times: 1}

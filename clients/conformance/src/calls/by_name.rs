@@ -18,7 +18,7 @@ macro_rules! calls {
                 $(stringify!($name) => {
                     let request = json::from_value(concat!(stringify!($name), "Request"), request);
                     let request = request.map_err(|error| CallError::InvalidRequest(error.to_string()))?;
-                    let response = client.rpc().$method(request).await.map_err(CallError::Failed)?;
+                    let response = client.$method(request).await.map_err(CallError::Failed)?;
                     Ok(json::to_value(concat!(stringify!($name), "Response"), &response))
                 })+
                 _ => Err(CallError::InvalidRequest(format!("unknown RPC {name}"))),

@@ -4,7 +4,7 @@ use crate::failed::{Context as _, Failed, Result};
 use crate::proxy::{Proxy, Upstream};
 use crate::server::Server;
 use claimlock_client::Client;
-use claimlock_client::internal::proto::GetLockRequest;
+use claimlock_client::proto::GetLockRequest;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -43,7 +43,7 @@ pub async fn start(program: &Path) -> Result<(Server, Vec<Member>)> {
             resource: "ready".to_owned(),
             ..Default::default()
         };
-        let response = client.rpc().get_lock(request).await;
+        let response = client.get_lock(request).await;
         response.context("the quorum is unavailable")
     };
     ready.await.map_err(|failed| failed.with(server.log()))?;

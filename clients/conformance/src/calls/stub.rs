@@ -3,8 +3,8 @@
 use super::cases::{StubResponse, StubScript, StubStatus};
 use super::values::parse_hex;
 use crate::failed::{Context as _, Failed, Result};
-use claimlock_client::internal::proto::CallError;
 use claimlock_client::json;
+use claimlock_client::proto::CallError;
 use prost::Message as _;
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{bytes, int64};

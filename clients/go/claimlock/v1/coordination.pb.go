@@ -624,10 +624,9 @@ type Claimed struct {
 	// store has lost the claim's record.
 	Receipt []byte `protobuf:"bytes,8,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The same for every attempt at this key: the SHA-256 of the resolved tenant, the scope and the
-	// key, each prefixed with its length as a big-endian uint64. Unset before server version 0.4.0.
+	// key, each prefixed with its length as a big-endian uint64.
 	Identity []byte `protobuf:"bytes,9,opt,name=identity,proto3,oneof" json:"identity,omitempty"`
 	// 32 bytes that are the same for matching requests, whichever encryption keys the server has.
-	// Unset before server version 0.4.0.
 	RequestDigest []byte `protobuf:"bytes,10,opt,name=request_digest,json=requestDigest,proto3,oneof" json:"request_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1977,7 +1976,7 @@ type LockAcquired struct {
 	Waited *durationpb.Duration `protobuf:"bytes,4,opt,name=waited,proto3" json:"waited,omitempty"`
 	// True if this token already held the lock, as on a retry.
 	AlreadyHeld bool `protobuf:"varint,5,opt,name=already_held,json=alreadyHeld,proto3" json:"already_held,omitempty"`
-	// The lock's tenant, even if the request left it unset. Unset before server version 0.4.0.
+	// The lock's tenant, even if the request left it unset.
 	Tenant        *string `protobuf:"bytes,6,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2603,7 +2602,7 @@ type Lost struct {
 	// A human-readable description.
 	Detail string `protobuf:"bytes,2,opt,name=detail,proto3" json:"detail,omitempty"`
 	// True if the ledger shows that this token completed the claim, as it does after the holder's own
-	// call of claimlock.complete in SQL. Set only by Complete, RenewClaim and KeepAlive. Since 0.4.0.
+	// call of claimlock.complete in SQL. Set only by Complete, RenewClaim and KeepAlive.
 	CompletedByHolder *bool `protobuf:"varint,3,opt,name=completed_by_holder,json=completedByHolder,proto3,oneof" json:"completed_by_holder,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

@@ -324,8 +324,8 @@ func (otherDatabase) QueryText(context.Context, string, ...string) (string, erro
 	return "", errors.New("no such function")
 }
 
-// olderServer removes the fields that version 0.4.0 added.
-func olderServer(ctx context.Context, method string, in, out any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+// withoutIdentities removes the fields that tell one claim or lock from another in the database.
+func withoutIdentities(ctx context.Context, method string, in, out any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	if err := next(ctx, method, in, out, cc, opts...); err != nil {
 		return err
 	}
@@ -340,8 +340,8 @@ func olderServer(ctx context.Context, method string, in, out any, cc *grpc.Clien
 
 func TestRefusals(t *testing.T) {
 	ctx, claim := t.Context(), begin(t, client, newRequest())
-	old := must(claimlock.New(claimlock.Config{Endpoint: endpoint, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(olderServer)}}))
-	defer old.Close()
+	faulty := must(claimlock.New(claimlock.Config{Endpoint: endpoint, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(withoutIdentities)}}))
+	defer faulty.Close()
 	noSchema := must(db.BeginTx(ctx, nil))
 	must(noSchema.Exec("SET LOCAL search_path = ''"))
 	_, noRecover := claimlock.CallOnce(ctx, claim, db, "charge", claimlock.Call[string]{Run: charge(nil).Run})
@@ -366,8 +366,8 @@ func TestRefusals(t *testing.T) {
 		{"FailOpen", refusedOnce(t, nil, db)},
 		{"FailOpen", noReference},
 		{"Recover", noRecover},
-		{"0.4.0", refusedOnce(t, begin(t, old, newRequest()), db)},
-		{"0.4.0", must(old.Lock(ctx, rand.Text(), claimlock.LockOptions{})).Fence(ctx, db)},
+		{"no identity", refusedOnce(t, begin(t, faulty, newRequest()), db)},
+		{"no tenant", must(faulty.Lock(ctx, rand.Text(), claimlock.LockOptions{})).Fence(ctx, db)},
 		{"shared", must(client.Lock(ctx, rand.Text(), claimlock.LockOptions{Shared: true})).Fence(ctx, db)},
 		{"Lead", claimlock.FenceLeader(ctx, db)},
 	} {

@@ -278,42 +278,13 @@ func TestStaleConnectionIsReplaced(t *testing.T) {
 	(&payment{key: rand.Text()}).expectPaid(t, client, pool)
 }
 
-func TestSchema1(t *testing.T) {
-	open := func(tracer pgx.QueryTracer) *sql.DB {
-		config := configWith(tracer)
-		config.RuntimeParams["search_path"] = "schema1"
-		pool := stdlib.OpenDB(*config)
-		t.Cleanup(func() { _ = pool.Close() })
-		return pool
-	}
-	pool := open(nil)
-	must(pool.Exec("CREATE SCHEMA IF NOT EXISTS schema1"))
-	must(pool.Exec(string(must(os.ReadFile("../../../../tests/compat/v4/schema.sql")))))
-
-	checkout := newCheckout(Shop{})
-	_, runErr := checkout.Run(t.Context(), begin(t, client, newRequest()), pool, 100)
-	_, resumeErr := checkout.Resume(t.Context(), pool, claimlock.ResumeOptions{})
-	if both := errors.Join(runErr, resumeErr); strings.Count(fmt.Sprint(both), "invalid use: apply the output of `claimlock schema`") != 2 {
-		t.Errorf("got %v", both)
-	}
-
-	// The try is marked unsent on another connection.
+func TestEmbeddedPoolGetsEveryStatement(t *testing.T) {
 	p := payment{key: rand.Text()}
-	if p.attempt(t, client, open(killAfter("claimlock_intend"))) == nil {
-		t.Fatal("the connection was not lost")
-	}
-	p.expectPaid(t, otherClient(t), pool)
-
-	// Without the intent's reply, that needs a withdrawal.
-	p = payment{key: rand.Text()}
-	expect(t, p.attempt(t, client, lostIntent{pool}), errTimeout)
-	expect(t, p.attempt(t, client, pool), claimlock.ErrInFlight)
-	if logs.find(p.claim, "claimlock schema") == "" || logs.find(p.claim, operatorStatement) != "" {
-		t.Error("the log must recommend the upgrade, and no statement that schema 1 lacks")
-	}
+	expect(t, p.attempt(t, client, lostIntent{db}), errTimeout)
+	p.expectPaid(t, otherClient(t), db)
 }
 
-// lostIntent also shows that a type that embeds a pool still gets every statement.
+// lostIntent loses the reply to an intent that has committed.
 type lostIntent struct{ *sql.DB }
 
 func (l lostIntent) QueryContext(ctx context.Context, statement string, args ...any) (*sql.Rows, error) {

@@ -24,10 +24,10 @@ import (
 type Charge struct {
 	ID       string `json:"id"`
 	Paid     *bool  `json:"paid"`               // Read it with IsPaid. As a bool, a missing member would be a decline.
-	Declined *bool  `json:"declined,omitempty"` // Optional, and the opposite of Paid.
+	Declined *bool  `json:"declined,omitempty"` // Only read, because older results have it. It is the opposite of Paid.
 }
 
-func newCharge(id string, paid bool) Charge { return Charge{ID: id, Paid: &paid, Declined: new(!paid)} }
+func newCharge(id string, paid bool) Charge { return Charge{ID: id, Paid: &paid} }
 
 // IsPaid checks the result, because a stored one may be an operator's, or an earlier deployment's.
 func (c Charge) IsPaid() (bool, error) {

@@ -21,7 +21,7 @@ func withPaid(charge Charge) Charge {
 
 func TestUpgradeNotesShowTheTestedCode(t *testing.T) {
 	tested := string(must(os.ReadFile("upgrade_test.go"))) + string(must(os.ReadFile("stripe_test.go")))
-	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(must(os.ReadFile("../../../../docs/operations/upgrading.md")), -1)
+	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(must(os.ReadFile("../../../../CHANGELOG.md")), -1)
 	if len(blocks) != 2 || !strings.Contains(tested, string(blocks[0][1])) || !strings.Contains(tested, string(blocks[1][1])) {
 		t.Error("the page's Go blocks must be withPaid and withSearch")
 	}

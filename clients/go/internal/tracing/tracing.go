@@ -36,5 +36,5 @@ type Hooks struct {
 	Detach func(ctx context.Context) context.Context
 }
 
-// Context is nil until the application enables tracing, and with an otel module older than 0.7.0.
+// Context is nil until the application enables tracing.
 var Context atomic.Pointer[Hooks]

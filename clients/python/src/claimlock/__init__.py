@@ -45,7 +45,7 @@ from .settings import Settings
 from .signals import AsyncLossSignal, LossSignal
 from .steps import NOT_FOUND, AsyncExecutor, Executor, NotFound, require_claim
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "NOT_FOUND",

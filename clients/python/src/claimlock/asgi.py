@@ -14,7 +14,7 @@ from typing_extensions import Unpack
 from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, asgi_guard
 from .http.asgi_request import ASGIApp, Receive, Request, Scope, Send, is_routed, route_path
 from .http.handle import AsyncHandle, Handle
-from .http.incoming import Headers as Headers  # Deprecated import path.
+from .http.incoming import Headers
 from .http.options import SAFE_METHODS, MiddlewareSettings, Options
 from .http.rules import PathRule, Rules
 

@@ -527,7 +527,7 @@ class Claim:
         The default is the pool's time limit, or 10 s if it has none.
 
         ``resend_within`` states that ``run`` sends the reference as an idempotency key, which the provider keeps for
-        twice that time. Within it, a call that is not found is sent again at once. It needs application schema 3.
+        twice that time. Within it, a call that is not found is sent again at once.
 
         Instead, with ``rerun_after`` (at least the lease), a call that is still not found after that time runs again.
         It then happens twice if the first was only delayed.

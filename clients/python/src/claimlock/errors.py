@@ -170,7 +170,7 @@ class BadSettings(ClaimlockError, ValueError):
 
 
 class UsageError(ClaimlockError):
-    """A step, a ``Resumable``, ``reference`` or ``fence`` was misused, or the schema or server is too old for it."""
+    """A step, a ``Resumable``, ``reference`` or ``fence`` was misused, or the schema is missing or too old."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, kind=ErrorKind.INVALID)

@@ -14,6 +14,7 @@ from ._core.effects.coroutines import block
 from ._core.effects.database import Database
 from ._core.effects.resumable import Definition, FunctionStep, resume_taken
 from ._core.effects.run import Run
+from ._core.effects.steps import VERSION_CHECK
 from ._core.transport import wire
 from ._core.util import deferred
 from .aio import AsyncClaim
@@ -203,7 +204,7 @@ class Resumable(Generic[Input, R]):
         outcomes: list[bool] = []
         with watchdog.resuming(is_background=False):
             while len(outcomes) < limit and not (stop and stop.is_set()):
-                reply = await db.commit("SELECT claimlock_take($1)", self.name)
+                reply = await db.commit(f"SELECT claimlock_take($1) {VERSION_CHECK}", self.name)
                 if reply["action"] == "none":
                     break
                 outcomes.append(await resume_taken(db, self._definition, reply))

@@ -17,6 +17,7 @@ from ._core.effects import drivers, watchdog
 from ._core.effects.coroutines import block, spawn
 from ._core.effects.database import Database
 from ._core.effects.resumable import resume_taken
+from ._core.effects.steps import VERSION_CHECK
 from ._core.transport import trace, wire
 from ._core.util.clock import monotonic
 from .errors import UsageError
@@ -98,7 +99,7 @@ class _BaseResumer:
         try:
             while not self._is_stopping and len(self._running) < self._concurrency:
                 names, tickets = json.dumps(list(self._definitions)), json.dumps(list(self._running))
-                reply = await self._db.commit("SELECT claimlock_take_any($1, $2)", names, tickets)
+                reply = await self._db.commit(f"SELECT claimlock_take_any($1, $2) {VERSION_CHECK}", names, tickets)
                 if reply["action"] == "none":
                     return
                 self._started[reply["ticket"]] = reply["step"], monotonic()
@@ -136,7 +137,7 @@ class _BaseResumer:
 
 
 class Resumer(_BaseResumer):
-    """Finishes the functions that are due, in background threads. It needs schema 3, and no Claimlock server.
+    """Finishes the functions that are due, in background threads. It needs no Claimlock server.
 
     Use it as a context manager, or call :meth:`start`. Failures are logged, and never end it.
 

@@ -1,10 +1,9 @@
 //! Claims an idempotency key.
 
 use super::settle::abandon;
-use crate::internal::proto::claim_response::Outcome;
-use crate::internal::proto::{self, AbandonEffect};
-use crate::internal::transcode;
 use crate::pending_grant::{PendingGrant, WaitBudget, is_stale};
+use crate::proto::claim_response::Outcome;
+use crate::proto::{self, AbandonEffect};
 use crate::{Claim, Client, Failure, Loss, Request, time};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -19,13 +18,13 @@ pub enum Attempt {
     /// The claim was granted. Do the work, then complete or abandon it.
     Claimed(Claim),
     /// Another caller holds the claim.
-    InFlight(crate::proto::InFlight),
+    InFlight(proto::InFlight),
     /// The work was already completed.
-    Replay(crate::proto::Replay),
+    Replay(proto::Replay),
     /// The key was used with a different request.
-    Mismatch(crate::proto::Mismatch),
+    Mismatch(proto::Mismatch),
     /// A previous holder may have done the work. An operator must resolve the claim.
-    Uncertain(crate::proto::Uncertain),
+    Uncertain(proto::Uncertain),
     /// The caller-supplied token is spent.
     Lost(Loss),
 }
@@ -49,7 +48,7 @@ impl Client {
     pub async fn begin_with(
         &self,
         request: &Request,
-        mut on_wait: impl FnMut(&crate::proto::InFlight) + Send,
+        mut on_wait: impl FnMut(&proto::InFlight) + Send,
     ) -> Result<Attempt, Failure> {
         let mut message = request.message.clone();
         if message.holder.is_empty() {
@@ -104,14 +103,14 @@ impl Client {
                 }
                 Some(Outcome::InFlight(in_flight)) if !wait.is_exhausted() => {
                     first = None;
-                    on_wait(&transcode(&in_flight));
+                    on_wait(&in_flight);
                     wait.pause(in_flight.retry_after).await;
                     continue;
                 }
-                Some(Outcome::InFlight(in_flight)) => Attempt::InFlight(transcode(&in_flight)),
-                Some(Outcome::Replay(replay)) => Attempt::Replay(transcode(&replay)),
-                Some(Outcome::Mismatch(mismatch)) => Attempt::Mismatch(transcode(&mismatch)),
-                Some(Outcome::Uncertain(uncertain)) => Attempt::Uncertain(transcode(&uncertain)),
+                Some(Outcome::InFlight(in_flight)) => Attempt::InFlight(in_flight),
+                Some(Outcome::Replay(replay)) => Attempt::Replay(replay),
+                Some(Outcome::Mismatch(mismatch)) => Attempt::Mismatch(mismatch),
+                Some(Outcome::Uncertain(uncertain)) => Attempt::Uncertain(uncertain),
                 Some(Outcome::Lost(lost)) => Attempt::Lost(lost.into()),
                 None => return Err(Failure::unknown_outcome("Claim")),
             };

@@ -2,8 +2,8 @@
 
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::effects::progress::Unresolved;
-use crate::internal::proto::{self, AbandonEffect};
 use crate::pending_grant::DEFAULT_LEASE;
+use crate::proto::{self, AbandonEffect};
 use crate::{Claim, Client, Completion, Effect, Failure, FailureKind, Loss, Response, time};
 use std::time::Duration;
 use tokio::time::Instant;

@@ -202,8 +202,7 @@ impl<'a, D: Executor> Call<'a, D> {
         result
     }
 
-    /// Unlike a withdrawal, this works on schema 1. There it can match a later invocation, so it is
-    /// never retried.
+    /// Makes one try. If that gets no answer, a withdrawal follows.
     async fn mark_unsent(&mut self, tries: &str) -> Result<(), EffectError> {
         self.session.due = Some(self.late_write(WITHDRAW, &[]));
         let result = self.query(UNSENT, tries).await;

@@ -7,7 +7,14 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(super) const SCHEMA_VERSION: u32 = 1;
+pub(super) const SCHEMA_VERSION: u32 = 4;
+
+/// The statement of a resumer's poll. That has no version parameter, so this makes an older schema
+/// refuse it before it counts a try.
+pub(super) fn poll_statement(call: &str) -> String {
+    let arguments = format!("json_build_object('version', {SCHEMA_VERSION})");
+    format!("SELECT {call} FROM claimlock_enter(CAST({arguments} AS text))")
+}
 
 /// A PostgreSQL transaction, connection or pool.
 ///

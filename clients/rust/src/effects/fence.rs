@@ -2,9 +2,9 @@
 
 use super::executor::{SCHEMA_VERSION, classify, millis, millis_or};
 use super::{EffectError, Executor};
-use crate::internal::proto::LockMode;
 use crate::lease::LeaseView;
 use crate::pending_grant::DEFAULT_LEASE;
+use crate::proto::LockMode;
 use crate::{Client, Failure, HeldLock, LeadError, Lock, LockGroup};
 use serde_json::json;
 
@@ -108,7 +108,8 @@ async fn fence(transaction: &impl Executor, holders: &[Holder]) -> Result<(), Ef
             return Err(EffectError::Usage(message));
         }
         if holder.tenant.is_empty() {
-            return Err(EffectError::old_server());
+            let message = "the server sent no tenant for this lock";
+            return Err(EffectError::Usage(message.to_owned()));
         }
     }
     // This fails outside a transaction, but would not inside a function.

@@ -42,10 +42,6 @@ impl LateWrite {
                 tracing::debug!(reference, %error, "late write failed");
                 return false;
             }
-            Err(error) if error.sqlstate() == Some("42883") => tracing::error!(
-                reference,
-                "the call may stay pending; apply the output of `claimlock schema` to prevent this"
-            ),
             Err(error) => self.report(&error.to_string()),
         }
         self.is_reported.store(true, Relaxed);

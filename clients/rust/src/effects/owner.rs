@@ -36,10 +36,10 @@ pub(super) struct Owner {
 impl Owner {
     pub(super) fn of(claim: &Claim) -> Result<Self, EffectError> {
         let mut progress = claim.progress();
-        if let Err(old_server) = claim.derive_reference("") {
+        if let Err(no_identity) = claim.derive_reference("") {
             let id = progress.next_use(String::new());
-            progress.mark_unresolved(&id, old_server.clone());
-            return Err(old_server);
+            progress.mark_unresolved(&id, no_identity.clone());
+            return Err(no_identity);
         }
         Ok(Self {
             identity: claim.granted.identity().to_vec(),

@@ -1,6 +1,6 @@
 //! Resumable functions. `docs/internals/step-protocol.md` specifies their protocol.
 
-use super::executor::{classify, millis};
+use super::executor::{classify, millis, poll_statement};
 use super::late::LateWrites;
 use super::owner::Owner;
 use super::pool::Limited;
@@ -23,9 +23,8 @@ use tracing::{Instrument as _, Span};
 const OPEN: &str = "SELECT claimlock_open($1, $2)";
 const CLOSE: &str = "SELECT claimlock_close($1, $2, $3)";
 const FAIL: &str = "SELECT claimlock_fail($1)";
-const TAKE: &str = "SELECT claimlock_take($1)";
+const TAKE: &str = "claimlock_take($1)";
 
-const SCHEMA_VERSION: u32 = 2;
 pub(super) const INPUT: &str = "the function's input";
 pub(super) const OUTPUT: &str = "the function's result";
 
@@ -169,7 +168,6 @@ where
         let traceparent = current.and_then(|it| span.in_scope(&it.0).remove("traceparent"));
         let owner = owner.with([
             ("traceparent", json!(traceparent)),
-            ("version", json!(SCHEMA_VERSION)),
             ("function", json!(self.name)),
             ("delay_ms", json!(millis(self.delay))),
             ("give_up_ms", json!(millis(self.give_up_after))),
@@ -251,8 +249,11 @@ where
         stop: impl Future<Output = ()>,
     ) -> Result<Resumed, EffectError> {
         let (mut resumed, mut stop) = (Resumed::default(), std::pin::pin!(stop));
+        let statement = poll_statement(TAKE);
         while resumed.finished + resumed.failed < limit && stop.as_mut().now_or_never().is_none() {
-            let taken = Limited(database).query_text(TAKE, &[&self.name]).await;
+            let taken = Limited(database)
+                .query_text(&statement, &[&self.name])
+                .await;
             let taken = parse_reply(TAKE, taken.map_err(classify)?)?;
             if taken["action"] != "run" {
                 break;
@@ -313,14 +314,8 @@ where
             error_type,
         }
         .record(&span);
-        // Schema 2 issues no tickets, and stores no errors.
-        if taken["ticket"].is_string() {
-            drop(
-                AssertUnwindSafe(self.report(&owner, database, own_type))
-                    .catch_unwind()
-                    .await,
-            );
-        }
+        let report = AssertUnwindSafe(self.report(&owner, database, own_type));
+        drop(report.catch_unwind().await);
         false
     }
 

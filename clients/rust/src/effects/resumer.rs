@@ -1,6 +1,6 @@
 //! The background resumer. `docs/internals/step-protocol.md` specifies its protocol.
 
-use super::executor::classify;
+use super::executor::{classify, poll_statement};
 use super::late::LateWrites;
 use super::pool::Limited;
 use super::step::parse_reply;
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-const TAKE_ANY: &str = "SELECT claimlock_take_any($1, $2)";
+const TAKE_ANY: &str = "claimlock_take_any($1, $2)";
 const POSTPONE: &str = "SELECT claimlock_postpone($1)";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const FULL_AFTER: Duration = Duration::from_secs(15);
@@ -192,7 +192,7 @@ impl<P: Pool> Resumer<P> {
         while !stopping.is_cancelled() && runs.tasks.len() < self.concurrency {
             let tickets = json!(Vec::from_iter(runs.tickets.keys())).to_string();
             let taken = Limited(&self.pool)
-                .query_text(TAKE_ANY, &[&names, &tickets])
+                .query_text(&poll_statement(TAKE_ANY), &[&names, &tickets])
                 .await;
             let taken = parse_reply(TAKE_ANY, taken.map_err(classify)?)?;
             let name = taken["step"]["function"].as_str().unwrap_or_default();

@@ -14,8 +14,6 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tracing::Instrument as _;
 
-const RESEND_SCHEMA_VERSION: u32 = 3;
-
 const BEGIN: &str = "SELECT claimlock_begin($1)";
 const FINISH: &str = "SELECT claimlock_finish($1, $2, $3)";
 
@@ -55,7 +53,7 @@ impl Step {
 
     /// States that the `run` of `call_once` sends the reference as an idempotency key, which the
     /// provider keeps for twice this window. Within it, a call that is not found is sent again at once.
-    /// It needs application schema 3, and cannot be combined with [`rerun_after`](Self::rerun_after).
+    /// It cannot be combined with [`rerun_after`](Self::rerun_after).
     pub fn resend_within(mut self, window: Duration) -> Self {
         self.resend_within = Some(window);
         self
@@ -174,7 +172,6 @@ impl<'a> Running<'a> {
             ("rerun_after_ms", json!(step.rerun_after.map(millis))),
         ]);
         if let Some(window) = step.resend_within {
-            arguments["version"] = json!(RESEND_SCHEMA_VERSION);
             arguments["resend_within_ms"] = json!(millis(window));
         }
         let progress = (owner.progress()).filter(|_| arguments["resumable"].is_null());

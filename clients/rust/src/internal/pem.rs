@@ -1,7 +1,19 @@
 //! Parses PEM files, with errors that say what a file contains instead.
 
+use super::text_file;
 use rustls::pki_types::pem::{Error, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+/// Turns the bytes of a file into the text that the parsers need.
+pub fn decode(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let text = text_file::decode(bytes).map_err(|error| match bytes {
+        [0x30, 0x81..=0x83, ..] => {
+            "the file is binary (DER or PKCS #12), so convert it to PEM with openssl".to_owned()
+        }
+        _ => error.to_string(),
+    });
+    text.map(String::into_bytes)
+}
 
 /// Returns at least one certificate.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -24,8 +36,6 @@ fn cause(pem: &[u8], error: &Error) -> &'static str {
     let text = String::from_utf8_lossy(pem);
     if text.trim().is_empty() {
         "; the file is empty"
-    } else if matches!(pem, [0x30, 0x81..=0x83, ..]) {
-        "; the file is binary (DER or PKCS #12), so convert it with openssl"
     } else if text.contains("BEGIN ENCRYPTED") || text.contains("4,ENCRYPTED") {
         "; the file contains a password-protected key, which `openssl pkey` can decrypt"
     } else if !matches!(error, Error::NoItemsFound) {
@@ -53,7 +63,7 @@ mod tests {
             (block("PRIVATE KEY")[..32].into(), "truncated"),
             (block("CERTIFICATE").into(), "contains a certificate"),
         ] {
-            let error = private_key(&file).unwrap_err();
+            let error = decode(&file).and_then(|pem| private_key(&pem)).unwrap_err();
             assert!(error.contains(cause), "{error}");
         }
         let error = certificates(block("PRIVATE KEY").as_bytes()).unwrap_err();

@@ -3,43 +3,42 @@
 use std::io;
 use std::path::Path;
 
-const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
+/// Why bytes are not usable text. It never quotes them, because they may be a secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {problem}")]
+pub struct NotText {
+    /// The first line with the problem, from 1.
+    pub line: usize,
+    /// The cause and the fix.
+    pub problem: &'static str,
+}
 
 /// Reads a file and applies [`decode`].
-pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    std::fs::read(path).map(|bytes| decode(&bytes))
-}
-
-/// Like [`read`], but fails if the result is not UTF-8.
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    String::from_utf8(read(path)?).map_err(|_| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
+    decode(&std::fs::read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
+pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let (found, problem) = match is_malformed {
+        true => (
+            text.lines().position(|line| line.contains('\u{fffd}')),
             "not UTF-8 text; save the file as UTF-8",
-        )
-    })
-}
-
-/// Converts UTF-16, which Windows PowerShell writes, to UTF-8, and removes byte order marks.
-/// Concatenated files, such as a CA bundle, can have one at the start of any line.
-pub fn decode(bytes: &[u8]) -> Vec<u8> {
-    let converted = from_utf16(bytes);
-    let bytes = converted.as_ref().map_or(bytes, String::as_bytes);
-    let lines = bytes.split_inclusive(|byte| *byte == b'\n');
-    lines
-        .flat_map(|line| line.strip_prefix(UTF8_BOM).unwrap_or(line))
-        .copied()
-        .collect()
-}
-
-fn from_utf16(bytes: &[u8]) -> Option<String> {
-    let (units, decode_unit): (_, fn([u8; 2]) -> u16) = match bytes.as_chunks() {
-        ([[0xff, 0xfe], units @ ..], []) => (units, u16::from_le_bytes),
-        ([[0xfe, 0xff], units @ ..], []) => (units, u16::from_be_bytes),
-        _ => return None,
+        ),
+        // It is invisible, and a PEM parser would silently skip the certificate that follows it.
+        false => (
+            text.lines().position(|line| line.starts_with('\u{feff}')),
+            "stray byte order mark, as from joining files; remove it",
+        ),
     };
-    let characters = char::decode_utf16(units.iter().copied().map(decode_unit));
-    characters.collect::<Result<_, _>>().ok()
+    match found {
+        Some(index) => Err(NotText {
+            line: index + 1,
+            problem,
+        }),
+        None => Ok(text.into_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -47,18 +46,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_encoding_and_byte_order_marks_change() {
-        let cases: [(&[u8], &[u8]); 7] = [
-            (b"", b""),
-            (b" a \r\n\n", b" a \r\n\n"),
-            (b"\xef\xbb\xbfa\n\xef\xbb\xbfb", b"a\nb"),
-            (b"\xff\xfe\xe9\0\r\0\n\0", "é\r\n".as_bytes()),
-            (b"\xfe\xff\0a", b"a"),
-            (b"\xff\xfea", b"\xff\xfea"),
-            (b"caf\xe9", b"caf\xe9"),
+    fn only_the_encoding_and_the_byte_order_mark_change() {
+        let cases: [(&[u8], &str); 6] = [
+            (b"", ""),
+            (b" a \r\n\n", " a \r\n\n"),
+            (b"\xef\xbb\xbfa\n", "a\n"),
+            (b"\xef\xbf\xbd", "\u{fffd}"),
+            (b"\xff\xfe\xe9\0\r\0\n\0", "é\r\n"),
+            (b"\xfe\xff\0a", "a"),
         ];
         for (saved, text) in cases {
-            assert_eq!(decode(saved), text, "{saved:?}");
+            assert_eq!(decode(saved).as_deref(), Ok(text), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn errors_name_the_line_and_the_cause() {
+        let cases: [(&[u8], &str); 5] = [
+            (b"a\ncaf\xe9", "line 2: not UTF-8"),
+            (b"\xff\xfea", "line 1: not UTF-8"),
+            (b"\xff\xfe\0\xd8", "line 1: not UTF-8"),
+            (b"a\r\n\xef\xbb\xbfb", "line 2: stray byte order mark"),
+            (
+                b"\xef\xbb\xbf\xef\xbb\xbfa",
+                "line 1: stray byte order mark",
+            ),
+        ];
+        for (saved, cause) in cases {
+            let error = decode(saved).unwrap_err().to_string();
+            assert!(error.starts_with(cause), "{saved:?}: {error}");
         }
     }
 }

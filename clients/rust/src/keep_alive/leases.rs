@@ -1,8 +1,8 @@
 //! The registry of leases on the KeepAlive stream.
 
-use crate::internal::proto::LeaseRef;
-use crate::internal::proto::lease_ref::Kind;
 use crate::lease_events::{Disconnect, Mailbox, Renewal};
+use crate::proto::LeaseRef;
+use crate::proto::lease_ref::Kind;
 use crate::time::later;
 use prost_types::Duration as Wire;
 use std::collections::HashMap;

@@ -4,10 +4,10 @@ use super::leases::{Lease, Leases};
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::credential::CallMetadata;
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
-use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
-use crate::internal::proto::keep_alive_response::Outcome;
-use crate::internal::proto::{KeepAliveRequest, KeepAliveResponse};
 use crate::lease_events::Renewal;
+use crate::proto::coordination_service_client::CoordinationServiceClient;
+use crate::proto::keep_alive_response::Outcome;
+use crate::proto::{KeepAliveRequest, KeepAliveResponse};
 use crate::time::later;
 use crate::transport::{Channel, PING_INTERVAL};
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ const QUEUE_CAPACITY: usize = 1024;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A stream without leases is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay before trying again if streams are unsupported, for example by an older server. Also
+/// The delay before trying again if streams are unsupported, for example by a proxy. Also
 /// the maximum backoff for streams that open but never respond.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long an unresponsive stream stays open, so that its `end_on_close` leases can move to the
@@ -488,7 +488,7 @@ async fn sleep_until(moment: Option<Instant>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal::proto::CallError;
+    use crate::proto::CallError;
     use tonic::Code;
 
     #[test]

@@ -110,7 +110,7 @@ async fn reported_loss_is_immediate_and_final() {
 #[tokio::test(start_paused = true)]
 async fn own_completion_is_no_loss() {
     let (renewer, renewals) = renewer(OnExpiry::KeepRenewing, |_| {
-        Ok(Renewal::from(crate::internal::proto::Lost {
+        Ok(Renewal::from(crate::proto::Lost {
             completed_by_holder: Some(true),
             ..Default::default()
         }))

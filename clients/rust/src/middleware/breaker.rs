@@ -1,6 +1,6 @@
 //! Remembers an outage, so that requests do not each wait for the call timeout.
 
-use crate::internal::proto;
+use crate::proto;
 use crate::{Client, Failure, FailureKind, new_token};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 use crate::effects::EffectError;
 #[cfg(feature = "effects")]
 use crate::effects::{AnyClaim, BoxError, Executor, Recovery, Step, Transaction};
-use crate::internal::proto;
+use crate::proto;
 use crate::{Claim, Failure, Loss};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use std::fmt;
@@ -106,7 +106,7 @@ impl Claimed {
     ///
     /// # Errors
     ///
-    /// Fails if the server is older than 0.4.0.
+    /// Fails if the server sent no identity for the claim.
     pub fn reference(&self, name: &str) -> Result<String, EffectError> {
         self.set_possible_effect();
         self.0.claim.reference(name)

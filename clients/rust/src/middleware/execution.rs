@@ -9,7 +9,7 @@ use super::{Claimed, IdempotencyLayer, identity, redirect, stored, timeouts};
 use crate::effects::progress::Unresolved;
 use crate::effects::{EffectError, RETRY_AFTER};
 use crate::internal::headers::remove_if;
-use crate::internal::proto;
+use crate::proto;
 use crate::{Attempt, Claim, Client, Effect, Failure, FailureKind, Loss, Policy};
 use axum::body::{Body, Bytes};
 use futures_util::FutureExt as _;

@@ -3,7 +3,7 @@
 
 use super::IDEMPOTENCY_KEY;
 use super::problem::{KEY_MALFORMED, KEY_MISSING, MISCONFIGURED, Problem};
-use crate::internal::proto::claim_request::Request as Content;
+use crate::proto::claim_request::Request as Content;
 use axum::body::Bytes;
 use axum::extract::OriginalUri;
 use http::{HeaderMap, request};

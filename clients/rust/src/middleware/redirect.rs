@@ -4,7 +4,7 @@
 //! redirect is therefore stored under a key of its own, and leads the retry to its replay.
 
 use super::identity::{hex_digest, target};
-use crate::internal::proto;
+use crate::proto;
 use crate::{Attempt, Client, Effect, Failure, Policy, Request};
 use http::header::{HOST, LOCATION};
 use http::{StatusCode, request, response};
@@ -82,8 +82,8 @@ pub(super) async fn store(
 pub(super) async fn find(
     client: &Client,
     message: &proto::ClaimRequest,
-) -> Result<Option<crate::proto::Replay>, Failure> {
-    let is_redirect = |stored: &crate::proto::StoredResponse| matches!(stored.status, 307 | 308);
+) -> Result<Option<proto::Replay>, Failure> {
+    let is_redirect = |stored: &proto::StoredResponse| matches!(stored.status, 307 | 308);
     match client.begin(&derived(message)).await? {
         Attempt::Replay(replay) if replay.response.as_ref().is_some_and(is_redirect) => {
             return Ok(Some(replay));

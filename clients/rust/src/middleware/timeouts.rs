@@ -1,6 +1,6 @@
 //! Prevents a takeover after a timeout, because the work may be done or still running.
 
-use crate::internal::proto::{LeaseOverPolicy, claim_response::Outcome};
+use crate::proto::{LeaseOverPolicy, claim_response::Outcome};
 use crate::{Claim, Client, Failure, FailureKind};
 use axum::BoxError;
 use std::any::Any;

@@ -1,8 +1,8 @@
 //! The client's TLS configuration, reloaded when its files change.
 
 use crate::credential::RELOAD_INTERVAL;
+use crate::internal::pem;
 use crate::internal::tls::{self, ServerVerifier};
-use crate::internal::{pem, text_file};
 use crate::{BadSettings, Settings};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -48,11 +48,9 @@ struct Pems {
 
 impl Tls {
     pub(super) fn new(settings: &Settings, files: TlsFiles) -> Result<Self, BadSettings> {
-        let identity = settings.identity_pem.as_ref();
         let pems = Pems {
-            ca: settings.ca_pem.as_deref().map(text_file::decode),
-            identity: identity
-                .map(|(chain, key)| (text_file::decode(chain), text_file::decode(key))),
+            ca: settings.ca_pem.clone(),
+            identity: settings.identity_pem.clone(),
         };
         let pems = pems.updated_from(&files)?;
         let config = pems.config();
@@ -118,7 +116,7 @@ impl State {
 impl Pems {
     fn updated_from(mut self, files: &TlsFiles) -> Result<Self, BadSettings> {
         let read = |path: &PathBuf| {
-            text_file::read(path).map_err(|error| BadSettings::CredentialFile(path.clone(), error))
+            std::fs::read(path).map_err(|error| BadSettings::CredentialFile(path.clone(), error))
         };
         if let Some(ca) = &files.ca {
             self.ca = Some(read(ca)?);
@@ -132,13 +130,13 @@ impl Pems {
     /// Fails if the key does not match the certificate, as halfway through a renewal.
     fn config(&self) -> Result<Arc<ClientConfig>, String> {
         let verifier = match &self.ca {
-            Some(ca) => ServerVerifier::from_pem(ca)?,
+            Some(ca) => ServerVerifier::from_pem(&pem::decode(ca)?)?,
             None => ServerVerifier::system()?,
         };
         let identity = match &self.identity {
             Some((chain, key)) => Some(tls::identity(
-                pem::certificates(chain)?,
-                pem::private_key(key)?,
+                pem::certificates(&pem::decode(chain)?)?,
+                pem::private_key(&pem::decode(key)?)?,
             )),
             None => None,
         };

@@ -1,8 +1,8 @@
-import { LeaseLost } from "../errors.js";
+import { ClaimlockError, LeaseLost } from "../errors.js";
 import type { LeaseRenewer } from "../lease/renewer.js";
 import { invalid } from "../util/invalid-argument.js";
 import { driverOf } from "./drivers.js";
-import { olderServer, SCHEMA_VERSION, Sql, wholeMilliseconds } from "./sql.js";
+import { SCHEMA_VERSION, Sql, wholeMilliseconds } from "./sql.js";
 import type { Database, TransactionOptions } from "./types.js";
 
 export interface LockGrant {
@@ -29,7 +29,7 @@ export async function fence(
       throw invalid("mode", `fence needs exclusive locks, but ${JSON.stringify(resource)} is shared`);
     }
     if (!tenant) {
-      throw olderServer("fence");
+      throw new ClaimlockError("DEFECT", "the server sent no tenant for this lock");
     }
   }
   const knownLoss = () => locks.map(({ renewer }) => renewer.whyNotHeld()).find(Boolean);

@@ -10,7 +10,6 @@ import type { SqlExecutor } from "./types.js";
 
 /** How long `callOnce` itself retries recording a result. */
 const RECORD_TIMEOUT = 10_000;
-const UNDEFINED_FUNCTION = "42883";
 
 export type Intent =
   | Replay
@@ -74,7 +73,6 @@ export class Invocation {
   async markUnsent(tries: number): Promise<void> {
     const { sql, source, starvationTimeout } = this.#context;
     try {
-      // Never retried: on schema 1, it could match a later invocation.
       await source.use(starvationTimeout, (connection) => sql(connection, "claimlock_unsent", String(tries)));
     } catch (error) {
       await this.#withdraw(error);
@@ -142,10 +140,7 @@ export class Invocation {
 
   #reportUnsent(error: unknown): void {
     const { id, reference } = this.#context;
-    const remedy =
-      diagnosticsOf(error).code === UNDEFINED_FUNCTION
-        ? "Applying the output of `claimlock schema` prevents this"
-        : `If so, run: SELECT claimlock_resolve_unsent('${reference}', '${id}');`;
+    const remedy = `If so, run: SELECT claimlock_resolve_unsent('${reference}', '${id}');`;
     warn(`call ${reference} was not sent, but may stay pending. ${remedy}`, error);
   }
 }

@@ -11,7 +11,7 @@ import { type ConnectionSource, NO_LIMIT, POLL_TIMEOUT, resumerSourceOf, sourceO
 import { encode, encodeInput, type Replay } from "./result.js";
 import { runSteps } from "./run.js";
 import { errorType, inSpan, type StepSpan } from "./spans.js";
-import { bind, RESUMABLE_SCHEMA_VERSION, Sql, type StepArguments, warn } from "./sql.js";
+import { bind, Sql, type StepArguments, warn } from "./sql.js";
 import { type FunctionProgress, type StepContext, StepRunner } from "./steps.js";
 import { restore } from "./stored-value.js";
 import type { Database, Parsing, ResumableWork, Steps } from "./types.js";
@@ -132,7 +132,7 @@ export class Resumable<Input, Result> {
     span.reference = context.step.id;
     const text = await encodeInput(input);
     const source = sourceOf(driverOf(database));
-    const own = { function: this.name, version: RESUMABLE_SCHEMA_VERSION, traceparent: span.traceparent };
+    const own = { function: this.name, traceparent: span.traceparent };
     const step = { ...context.step, ...this.#schedule, ...own };
     const opened = await source.use(undefined, (connection) => bind(step)<Opened>(connection, "claimlock_open", text));
     if (opened.action === "replay") {
@@ -185,7 +185,7 @@ export class Resumable<Input, Result> {
     return counts;
   }
 
-  async #resumeTaken(source: ConnectionSource, { step, input, ticket }: Taken): Promise<boolean> {
+  async #resumeTaken(source: ConnectionSource, { step, input }: Taken): Promise<boolean> {
     const failure: Failure = {};
     const run = (span: StepSpan) => {
       span.reference = step.id;
@@ -199,10 +199,7 @@ export class Resumable<Input, Result> {
       return true;
     } catch (error) {
       warn(`${this.#describe(step)} failed when it was resumed`, error);
-      // Schema 2 issues no tickets, and stores no errors.
-      if (ticket) {
-        await report(source, { ...step, ...failure }, error);
-      }
+      await report(source, { ...step, ...failure }, error);
       return false;
     }
   }

@@ -5,9 +5,9 @@ import { toWire } from "../util/time.js";
 import { diagnosticsOf } from "./diagnostics.js";
 import type { SqlExecutor } from "./types.js";
 
-export const SCHEMA_VERSION = 1;
-export const RESUMABLE_SCHEMA_VERSION = 2;
-export const RESEND_SCHEMA_VERSION = 3;
+export const SCHEMA_VERSION = 4;
+/** Ends a resumer's poll, which has no version parameter, so that an older schema refuses it before it counts a try. */
+const VERSION_CHECK = ` FROM claimlock_enter(CAST(json_build_object('version', ${SCHEMA_VERSION}) AS text))`;
 
 /** The `step` parameter, with the members that the client itself reads. */
 export interface StepArguments {
@@ -44,7 +44,8 @@ export class Sql {
   /** Calls one of the schema's functions. */
   async call<Reply>(name: string, ...parameters: string[]): Promise<Reply> {
     const placeholders = parameters.map((_, index) => `$${index + 1}`).join(", ");
-    const text = await this.execute(`SELECT ${name}(${placeholders})`, parameters);
+    const check = name.startsWith("claimlock_take") ? VERSION_CHECK : "";
+    const text = await this.execute(`SELECT ${name}(${placeholders})${check}`, parameters);
     if (typeof text !== "string") {
       throw new TypeError(`queryText must return the text value of ${name}, got ${typeof text}`);
     }
@@ -101,8 +102,4 @@ export function warn(message: string, cause?: unknown): void {
 export function wholeMilliseconds(duration: number | undefined, name: string): number | undefined {
   toWire(duration, name);
   return duration === undefined ? undefined : Math.ceil(duration);
-}
-
-export function olderServer(methods: string): ClaimlockError {
-  return new ClaimlockError("UNIMPLEMENTED", `upgrade the Claimlock server to 0.4.0 or newer to use ${methods}`);
 }

@@ -11,17 +11,7 @@ import { inTransaction } from "./pg-guard.js";
 import { resumerSourceOf, sourceOf } from "./pools.js";
 import { encode, type Replay, type StoredResult } from "./result.js";
 import { inSpan, type StepSpan } from "./spans.js";
-import {
-  bind,
-  inFlight,
-  olderServer,
-  RESEND_SCHEMA_VERSION,
-  referenceOf,
-  type StepArguments,
-  type StepCall,
-  warn,
-  wholeMilliseconds,
-} from "./sql.js";
+import { bind, inFlight, referenceOf, type StepArguments, type StepCall, warn, wholeMilliseconds } from "./sql.js";
 import { restore } from "./stored-value.js";
 import {
   type Database,
@@ -96,7 +86,7 @@ export class StepRunner implements Steps {
       throw invalid("name", `expected a string, got ${typeof name}`);
     }
     if (!claim || !request) {
-      throw olderServer("once, callOnce and reference");
+      throw new ClaimlockError("DEFECT", "the server sent no identity for this claim");
     }
     return referenceOf(Buffer.from(claim, "hex"), name);
   }
@@ -193,7 +183,6 @@ export class StepRunner implements Steps {
         invocation: id,
         resend_within_ms: wholeMilliseconds(resendWithin, "resendWithin"),
         rerun_after_ms: wholeMilliseconds(rerunAfter, "rerunAfter"),
-        ...(resendWithin !== undefined && { version: RESEND_SCHEMA_VERSION }),
       }),
       source: (isResumed ? resumerSourceOf : sourceOf)(driverOf(database)),
       starvationTimeout,

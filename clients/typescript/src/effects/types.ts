@@ -70,8 +70,8 @@ export interface ExternalCall<T> extends Parsing<T> {
   recover(reference: string): PromiseLike<Recovered<T>> | Recovered<T>;
   /**
    * States that `run` sends the reference as an idempotency key, which the provider keeps for twice this many
-   * milliseconds. Within that time, a call that is not found is sent again at once. It needs application schema 3, and
-   * cannot be combined with `rerunAfter`. Default: never.
+   * milliseconds. Within that time, a call that is not found is sent again at once. It cannot be combined
+   * with `rerunAfter`. Default: never.
    */
   resendWithin?: number | undefined;
   /**
@@ -89,8 +89,7 @@ export interface ExternalCall<T> extends Parsing<T> {
 
 /**
  * The steps of a claim. Each needs its own name, which must be the same on every try, and has a result of at most
- * 64 KiB. While a step's outcome is unknown, the claim cannot be completed, even if the step's error is caught. Requires
- * server version 0.4.0.
+ * 64 KiB. While a step's outcome is unknown, the claim cannot be completed, even if the step's error is caught.
  */
 export interface Steps {
   /** The ID to send to a provider: 32 hex digits, the same for every attempt at this key, in every client. */
@@ -132,7 +131,7 @@ export interface ResumableSteps extends Pick<Steps, "once" | "callOnce"> {
 /** The code of a resumable function. It may run many times, also concurrently, so every effect belongs in a step. */
 export type ResumableWork<Input, Result> = (steps: ResumableSteps, input: Input) => PromiseLike<Result> | Result;
 
-/** Protects a transaction against stale lock holders. Requires server version 0.4.0. */
+/** Protects a transaction against stale lock holders. */
 export interface Fence {
   /**
    * Call it first in an open transaction. A later holder cannot pass its own fence until that transaction ends.

@@ -16,7 +16,7 @@ import { LeaseRenewer, type LeaseTerms, type Renewal } from "./renewer.js";
 
 /** A stream without leases is closed after this long. */
 const IDLE_TIMEOUT = 30_000;
-/** The maximum delay before reopening a stream that was rejected, as by an older server, or that never responded. */
+/** The maximum delay before reopening a stream that was rejected, as by a proxy, or that never responded. */
 const MAX_REOPEN_DELAY = 60_000;
 /** Client and server ping independently, so they may detect a broken connection this far apart. */
 const DETECTION_SKEW = 3000;

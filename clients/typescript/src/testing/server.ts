@@ -207,9 +207,3 @@ function isReady(address: string): Promise<boolean> {
 function withoutSettings(env: NodeJS.ProcessEnv): NodeJS.ProcessEnv {
   return Object.fromEntries(Object.entries(env).filter(([name]) => !name.startsWith("CLAIMLOCK_")));
 }
-
-/** @deprecated Renamed to {@link TestServerOptions}. */
-export type ServiceOptions = TestServerOptions;
-
-/** @deprecated Renamed to {@link TestServer}. */
-export type TestService = TestServer;

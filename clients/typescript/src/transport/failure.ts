@@ -147,11 +147,10 @@ function statusError(
   const parts = [message, ...named, hint ?? ""];
   // Proxies also return RESOURCE_EXHAUSTED. Only the server's own reason guarantees no effect.
   const isUnsure = kind === "QUOTA" && details.reason !== "QUOTA_EXCEEDED";
-  // Servers up to 0.3.0 report it only in the message.
-  const notExecuted = details.notExecuted || message.endsWith("; the request was not executed");
+  const wasShed = details.notExecuted && details.reason === OVERLOADED;
   return new ClaimlockError(kind, parts.filter((part) => part !== "").join(": "), {
     ...details,
-    nothingHappened: (notExecuted && details.reason === OVERLOADED) || (NOTHING_HAPPENED.has(kind) && !isUnsure),
+    nothingHappened: wasShed || (NOTHING_HAPPENED.has(kind) && !isUnsure),
   });
 }
 

@@ -171,11 +171,9 @@ export class RpcClient {
         continue;
       }
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
-      // During an upgrade, another replica may already implement WatchLock.
-      const isUnavailable = result.kind === "UNAVAILABLE" || (isWatch && result.kind === "UNIMPLEMENTED");
       const isRetryable = isTimeout(result)
         ? deadline < limit || retries.outlastsOutages
-        : isUnavailable || isOverQuota;
+        : result.kind === "UNAVAILABLE" || isOverQuota;
       if (result.reason === OVERLOADED && waitEnd !== undefined) {
         retries.extend(Math.min(now() + (result.retryAfter ?? 0), waitEnd));
       }

@@ -1,12 +1,11 @@
 import { readFileSync } from "node:fs";
 
-/** Decodes UTF-8, or the UTF-16 that Windows PowerShell writes, and removes byte order marks. */
+/** Decodes UTF-8, with or without a byte order mark, and throws for any other file. */
 export function readTextFile(file: string): string {
-  const bytes = readFileSync(file);
-  if (bytes[0] === 0xfe && bytes[1] === 0xff) {
-    bytes.swap16();
+  const text = new TextDecoder("utf-8", { fatal: true }).decode(readFileSync(file));
+  if (text.includes("\ufeff")) {
+    // A PEM parser may silently skip the certificate that follows it.
+    throw new TypeError("it has a byte order mark after its start");
   }
-  const encoding = bytes[0] === 0xff && bytes[1] === 0xfe ? "utf16le" : "utf8";
-  // Concatenated files, such as a CA bundle, can have several marks.
-  return bytes.toString(encoding).replaceAll("\ufeff", "");
+  return text;
 }

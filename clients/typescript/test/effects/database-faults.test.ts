@@ -126,18 +126,13 @@ test("an executor's withdrawals are retried one at a time", async () => {
   assert.equal(state.mostWithdrawing, 1);
 });
 
-for (const [code, expected] of [
-  ["42501", /claimlock_resolve_unsent/],
-  ["42883", /may stay pending.*claimlock schema/],
-] as const) {
-  test(`a withdrawal that fails with ${code} is logged`, async () => {
-    const { database } = flaky(() => new Error("wrapper", { cause: { code } }));
-    await using claim = await claimed(w.client);
-    await assert.rejects(claim.callOnce(database, "charge", pays), /EPIPE/);
-    await until("it is logged", () => warningsFor(claim.reference("charge")).length > 0);
-    assert.match(warningsFor(claim.reference("charge")).join(), expected);
-  });
-}
+test("a withdrawal that fails permanently is logged", async () => {
+  const { database } = flaky(() => new Error("wrapper", { cause: { code: "42501" } }));
+  await using claim = await claimed(w.client);
+  await assert.rejects(claim.callOnce(database, "charge", pays), /EPIPE/);
+  await until("it is logged", () => warningsFor(claim.reference("charge")).length > 0);
+  assert.match(warningsFor(claim.reference("charge")).join(), /claimlock_resolve_unsent/);
+});
 
 test("an executor without isPool is not used after callOnce has ended", async (t) => {
   const { state, database } = flaky();

@@ -154,10 +154,10 @@ test("idleTimeout applies to the transaction", async () => {
   assert.equal(await transaction(pool, (tx) => claim.once(executor(tx), "a", show, { idleTimeout: 90_000 })), "90s");
 });
 
-test("an older server is refused", async () => {
-  const refusal = { kind: "UNIMPLEMENTED", message: /0\.4\.0/ };
-  await assert.rejects(new StepRunner({ step: { claim: "" } } as StepContext).once(pool, "a", never), refusal);
-  await assert.rejects(fence(pool, [{ tenant: "" } as never]), refusal);
+test("a grant without an identity is refused", async () => {
+  const steps = new StepRunner({ step: { claim: "" } } as StepContext);
+  await assert.rejects(steps.once(pool, "a", never), { kind: "DEFECT", message: /no identity/ });
+  await assert.rejects(fence(pool, [{ tenant: "" } as never]), { kind: "DEFECT", message: /no tenant/ });
 });
 
 test("a request without a claim is refused", () => {

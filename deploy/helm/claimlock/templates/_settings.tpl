@@ -30,7 +30,8 @@
 
 {{/*
 The pod's topology spread constraints, as a JSON array. The default is none, because only the scheduler's own constraints
-tolerate a node without a zone label. `--reuse-values` carries over the default of charts up to 0.6.0, which is dropped.
+tolerate a node without a zone label. `--reuse-values` carries the default of charts up to 0.6.0 through every later upgrade,
+so it is dropped here.
 */}}
 {{- define "claimlock.spread" -}}
 {{- $previousDefault := list -}}

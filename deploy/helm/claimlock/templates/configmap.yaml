@@ -1,11 +1,11 @@
-{{- /* Keeps the files that only old pods read. Those of chart 0.2.0 read claimlock.toml here, not from an annotation. */ -}}
-{{- $old := lookup "v1" "ConfigMap" .Release.Namespace (include "claimlock.fullname" .) | dig "data" dict -}}
+{{- $old := lookup "v1" "ConfigMap" .Release.Namespace (include "claimlock.fullname" .) | dig "data" "credentials.toml" "" -}}
+{{- /* After service accounts are disabled, the old pods still read the file. */ -}}
+{{- if or .Values.auth.serviceAccounts.enabled $old -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "claimlock.metadata" (dict "root" .) | nindent 2 }}
 data:
-  claimlock.toml: {{ dig "claimlock.toml" (include "claimlock.toml" .Values.config | trim) $old | toJson }}
   {{- with .Values.auth.serviceAccounts }}
   {{- if .enabled }}
   {{- $issuer := pick . "issuer" "audience" }}
@@ -21,7 +21,8 @@ data:
     [[jwt]]
     {{- merge dict $issuer . | include "claimlock.toml" | trim | nindent 4 }}
     {{- end }}
-  {{- else if hasKey $old "credentials.toml" }}
-  credentials.toml: {{ get $old "credentials.toml" | toJson }}
+  {{- else }}
+  credentials.toml: {{ toJson $old }}
   {{- end }}
   {{- end }}
+{{- end }}

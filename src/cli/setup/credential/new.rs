@@ -9,10 +9,10 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use crate::access::{self, CredentialEntry, NewToken};
-use crate::cli::Error;
-use crate::cli::terminal::output;
-use crate::config::SettingsError;
-use crate::domain::permit::Role;
+use claimlock_common::settings::SettingsError;
+use claimlock_ctl::Error;
+use claimlock_ctl::terminal::output;
+use claimlock_domain::permit::Role;
 
 const HELP: &str = "\
 Prints the token once on standard output and does not store it. The matching credentials-file \

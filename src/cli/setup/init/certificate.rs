@@ -18,9 +18,9 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
 use super::files::{Directory, Files, read};
-use crate::config::SettingsError;
-use crate::text_file;
-use crate::tls::{self, ServerVerifier, TlsFiles, pem};
+use claimlock_common::settings::SettingsError;
+use claimlock_common::tls;
+use claimlock_common::tls::{ServerVerifier, TlsFiles, pem};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATE_DAYS: u32 = 365;
@@ -52,7 +52,7 @@ fn invalid<E: Display>(what: &str) -> impl Fn(E) -> SettingsError {
 
 /// Decodes the file, because not every client accepts a byte order mark.
 pub(in crate::cli) fn read_text(path: impl AsRef<Path>) -> Result<Vec<u8>, SettingsError> {
-    Ok(text_file::decode(&read(path)?).to_vec())
+    pem::decode(&read(&path)?).map_err(invalid(&path.as_ref().to_string_lossy()))
 }
 
 pub(super) fn read_ca(path: &Path) -> Result<Vec<u8>, SettingsError> {
@@ -217,7 +217,7 @@ fn parameters(common_name: String, days: u32) -> CertificateParams {
 /// Renewals derive the CA's name from its key again, so that derivation must never change.
 fn ca_parameters(key: &KeyPair) -> CertificateParams {
     let digest = Sha256::digest(key.public_key_raw());
-    let id = String::from_iter(digest[..4].iter().map(|byte| format!("{byte:02x}")));
+    let id = hex::encode(&digest[..4]);
     let mut parameters = parameters(format!("Claimlock CA {id}"), CA_DAYS);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];

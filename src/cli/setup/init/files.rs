@@ -6,8 +6,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use crate::cli::Error;
-use crate::config::{CONFIG_DIR, SettingsError, expand_config_dir, variable};
+use claimlock_common::settings::{CONFIG_DIR, SettingsError, expand_config_dir, variable};
+use claimlock_ctl::Error;
 
 /// Contents by relative path.
 #[derive(Default)]
@@ -123,7 +123,8 @@ impl Directory {
     }
 }
 
-/// Quotes only if necessary, because Docker's `--env-file` keeps quotes.
+/// Quotes only if necessary, because Docker's `--env-file` keeps quotes. `shlex` would also quote
+/// the commas in a list of endpoints, and the brackets of an IPv6 address.
 pub(in crate::cli) fn shell_word(text: &str) -> String {
     match text
         .chars()

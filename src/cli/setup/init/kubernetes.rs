@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::Init;
 use super::certificate::parse_host;
 use super::files::{Directory, Files};
-use crate::config::{expand_config_dir, variable};
+use claimlock_common::settings::{expand_config_dir, variable};
 
 pub(in crate::cli) const SECRET_FILE: &str = "kubernetes/secret.json";
 const SECRET: &str = "claimlock";

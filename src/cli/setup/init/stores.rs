@@ -8,12 +8,13 @@ use super::certificate::read_ca;
 use super::files::{Directory, read};
 use crate::app;
 use crate::application::setup;
-use crate::config::{Config, LedgerUrl, SettingsError};
-use crate::endpoint::URL_VALUE;
-use crate::endpoint::connection_string::{ConnectionString, PARAMETERS, PASSWORD_FILE};
-use crate::endpoint::redis::SENTINEL_PASSWORD_FILE;
+use crate::config::Config;
 use crate::ledger::Schema;
-use crate::tls::{self, pem};
+use crate::redis_endpoint::SENTINEL_PASSWORD_FILE;
+use claimlock_common::postgres::connection_string::{ConnectionString, PARAMETERS, PASSWORD_FILE};
+use claimlock_common::settings::{LedgerUrl, SettingsError, URL_VALUE};
+use claimlock_common::tls;
+use claimlock_common::tls::pem;
 
 const REDACTED: &str = "its password is a placeholder from claimlock config; use the real one";
 
@@ -116,7 +117,9 @@ pub(super) fn add_steps(
             ));
         }
     };
-    app::steps_database(database).map_err(|error| SettingsError::new(error.to_string()))?;
+    database
+        .open()
+        .map_err(|error| SettingsError::new(error.to_string()))?;
     let parameters = as_written(SETTING, &database.url, warnings)?;
     if parameters.contains("sslkey") {
         warnings.push(format!("--{SETTING} has a client key, which servers and operators now share; it must not log in by itself"));

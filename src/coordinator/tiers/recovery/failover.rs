@@ -10,11 +10,11 @@
 
 use super::{Recovery, Tiers};
 use crate::coordinator::loss_records::sync_data_losses;
-use crate::domain::claim::ClaimState;
-use crate::domain::data_loss::{BOTH, FAILOVER, LEDGER, Standbys};
-use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
-use crate::domain::name::ClaimId;
 use crate::ledger::{HEALTH_CHECK_INTERVAL, Timeline};
+use claimlock_domain::claim::ClaimState;
+use claimlock_domain::data_loss::{BOTH, FAILOVER, LEDGER, Standbys};
+use claimlock_domain::failure::{Cause, CauseKind, Failure, Tier};
+use claimlock_domain::name::ClaimId;
 use std::time::Instant;
 
 const SETTLED: &str = "the ledger's failover is settled";

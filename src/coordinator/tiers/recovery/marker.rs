@@ -11,8 +11,8 @@
 //!   too if no instance survives.
 
 use super::{Recovery, Tiers};
-use crate::domain::failure::Failure;
 use crate::ledger::HEALTH_CHECK_INTERVAL;
+use claimlock_domain::failure::Failure;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! The required fields and limits of requests, which protobuf cannot express.
 //! `tests/it/behaviour/validation/openapi.rs` compares them with what the server enforces.
 
-use crate::domain::limits::MAX_CHECKPOINT;
+use claimlock_domain::limits::MAX_CHECKPOINT;
 use prost_reflect::FieldDescriptor;
 use serde_json::{Value, json};
 

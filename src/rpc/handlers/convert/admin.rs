@@ -2,16 +2,16 @@
 
 use super::locks::{to_holder, to_i32};
 use super::{claims, locks, parse_enum, proto, stored_response, to_duration, to_timestamp};
-use crate::domain::claim::{
+use claimlock_common::trace::TraceId;
+use claimlock_domain::claim::{
     ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim, Resolved,
 };
-use crate::domain::failure::{Failure, InvalidValue, Violations};
-use crate::domain::limits::Limits;
-use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
-use crate::domain::name::{ClaimId, LockId, OperatorReason, Prefix, Tenant};
-use crate::domain::page::{Page, Position};
-use crate::domain::permit::{Permit, Role, TenantFilter};
-use crate::trace::TraceId;
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::limits::Limits;
+use claimlock_domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
+use claimlock_domain::name::{ClaimId, LockId, OperatorReason, Prefix, Tenant};
+use claimlock_domain::page::{Page, Position};
+use claimlock_domain::permit::{Permit, Role, TenantFilter};
 use std::collections::HashMap;
 
 const DEFAULT_PAGE_SIZE: usize = 50;

@@ -4,20 +4,20 @@ use super::{
     optional, parse_enum, proto, renewed_or_lost, stored_response, to_duration, to_lost,
     to_stored_response, to_timestamp, within_quota, zero_if_unset,
 };
-use crate::domain::claim::{
+use claimlock_domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Checkpoint, Claim, ClaimOutcome, Complete,
     CompleteOutcome, LeaseOverPolicy, RenewClaim,
 };
-use crate::domain::duration::{ClaimLease, ClaimWait, Retention};
-use crate::domain::failure::{Failure, InvalidValue, Violations};
-use crate::domain::fingerprint::{Content, Fingerprint};
-use crate::domain::lease::RenewOutcome;
-use crate::domain::limits::{Limits, MAX_CHECKPOINT};
-use crate::domain::name::{
+use claimlock_domain::duration::{ClaimLease, ClaimWait, Retention};
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::fingerprint::{Content, Fingerprint};
+use claimlock_domain::lease::RenewOutcome;
+use claimlock_domain::limits::{Limits, MAX_CHECKPOINT};
+use claimlock_domain::name::{
     AbandonReason, ClaimId, Holder, IdempotencyKey, Operation, Scope, Tenant,
 };
-use crate::domain::receipt::Receipt;
-use crate::domain::token::ClaimToken;
+use claimlock_domain::receipt::Receipt;
+use claimlock_domain::token::ClaimToken;
 
 pub(super) fn claim_id(
     violations: &mut Violations,

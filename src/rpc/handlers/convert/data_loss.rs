@@ -1,10 +1,10 @@
 //! `DataLossService` messages.
 
 use super::{proto, to_timestamp};
-use crate::domain::data_loss::{DataLoss, parse_id};
-use crate::domain::duration::Timestamp;
-use crate::domain::failure::{Failure, Violations};
-use crate::domain::name::{OperatorReason, Tenant};
+use claimlock_domain::data_loss::{DataLoss, parse_id};
+use claimlock_domain::duration::Timestamp;
+use claimlock_domain::failure::{Failure, Violations};
+use claimlock_domain::name::{OperatorReason, Tenant};
 
 pub(in crate::rpc) fn list(request: proto::ListDataLossesRequest) -> Result<Tenant, Failure> {
     Tenant::or_default(request.tenant).map_err(|invalid| Failure::field("tenant", invalid))
@@ -20,14 +20,12 @@ pub(in crate::rpc) fn acknowledgement(
     violations.finish(id.zip(reason))
 }
 
-impl From<DataLoss> for proto::DataLoss {
-    fn from(loss: DataLoss) -> Self {
-        let time = |millis| (millis > 0).then(|| to_timestamp(Timestamp(millis * 1000)));
-        Self {
-            store: Some(loss.kind().to_owned()),
-            id: Some(loss.id),
-            detected_at: time(loss.detected_ms),
-            expires_at: time(loss.expires_ms),
-        }
+pub(crate) fn to_proto(loss: DataLoss) -> proto::DataLoss {
+    let time = |millis| (millis > 0).then(|| to_timestamp(Timestamp(millis * 1000)));
+    proto::DataLoss {
+        store: Some(loss.kind().to_owned()),
+        id: Some(loss.id),
+        detected_at: time(loss.detected_ms),
+        expires_at: time(loss.expires_ms),
     }
 }

@@ -2,14 +2,14 @@
 
 use super::admin::{list_claims, to_claim_info};
 use super::{claims, duration, proto, stored_response, to_duration, to_timestamp};
-use crate::domain::claim::{ClaimState, ListClaims, Resolution, Resolved};
-use crate::domain::duration::Retention;
-use crate::domain::failure::{Failure, InvalidValue, Violations};
-use crate::domain::limits::Limits;
-use crate::domain::name::{ClaimId, OperatorReason};
-use crate::domain::page::Page;
-use crate::domain::permit::Permit;
-use crate::domain::uncertain::{Action, Change, Condition, Inspected};
+use claimlock_domain::claim::{ClaimState, ListClaims, Resolution, Resolved};
+use claimlock_domain::duration::Retention;
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::limits::Limits;
+use claimlock_domain::name::{ClaimId, OperatorReason};
+use claimlock_domain::page::Page;
+use claimlock_domain::permit::Permit;
+use claimlock_domain::uncertain::{Action, Change, Condition, Inspected};
 
 /// Keys per page if the index is not used.
 const SCAN_PAGE_SIZE: i32 = 500;

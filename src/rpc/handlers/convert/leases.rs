@@ -1,13 +1,13 @@
 //! KeepAlive stream messages.
 
 use super::{optional, proto, renewed_or_lost, to_duration, to_lost};
-use crate::domain::claim::RenewClaim;
-use crate::domain::duration::{ClaimLease, LockLease};
-use crate::domain::failure::{Failure, InvalidValue, Violations};
-use crate::domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome, Renewal};
-use crate::domain::lock::RenewLock;
-use crate::domain::name::{ClaimId, IdempotencyKey, LockId, Resource, Scope, Tenant};
-use crate::domain::token::{ClaimToken, LockToken};
+use claimlock_domain::claim::RenewClaim;
+use claimlock_domain::duration::{ClaimLease, LockLease};
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome, Renewal};
+use claimlock_domain::lock::RenewLock;
+use claimlock_domain::name::{ClaimId, IdempotencyKey, LockId, Resource, Scope, Tenant};
+use claimlock_domain::token::{ClaimToken, LockToken};
 use proto::keep_alive_response::Outcome;
 use proto::lease_ref::Kind;
 use std::time::Duration;

@@ -3,16 +3,16 @@
 use super::{
     optional, parse_enum, proto, renewed_or_lost, to_duration, to_lost, within_quota, zero_if_unset,
 };
-use crate::domain::duration::{ClaimWait, HoldAtLeast, LockDelay, LockLease, LockWait};
-use crate::domain::failure::{Failure, InvalidValue, Violations};
-use crate::domain::lease::RenewOutcome;
-use crate::domain::limits::Limits;
-use crate::domain::lock::{
+use claimlock_domain::duration::{ClaimWait, HoldAtLeast, LockDelay, LockLease, LockWait};
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::lease::RenewOutcome;
+use claimlock_domain::limits::Limits;
+use claimlock_domain::lock::{
     AcquireLock, AcquireOutcome, HolderInfo, LockMode, ReleaseLock, ReleaseOutcome, RenewLock,
     WaiterInfo, WatchLock,
 };
-use crate::domain::name::{Holder, LockId, Resource, Tenant};
-use crate::domain::token::LockToken;
+use claimlock_domain::name::{Holder, LockId, Resource, Tenant};
+use claimlock_domain::token::LockToken;
 use std::time::Duration;
 
 /// Maximum holders of a semaphore.

@@ -1,7 +1,7 @@
 //! Pipeline stream messages.
 
 use super::{duration, proto};
-use crate::domain::failure::{Failure, InvalidValue, Violations};
+use claimlock_domain::failure::{Failure, InvalidValue, Violations};
 use proto::pipeline_request::Call;
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 
 use crate::coordinator::{Grant, QuotaGuard, ResponseCapacity};
 use crate::rpc::delivery::PendingGrants;
-use claimlock_client::internal::proto::PipelineResponse;
+use claimlock_client::proto::PipelineResponse;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use std::pin::Pin;

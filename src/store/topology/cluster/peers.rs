@@ -12,11 +12,7 @@ const MAX_PEERS_QUERIED: usize = 5;
 
 impl View {
     /// A node that restarts with a new IP keeps reporting its old one.
-    pub(in crate::store) async fn correct_own_address(
-        &mut self,
-        queried: &Connector,
-        timeout: Duration,
-    ) {
+    pub(crate) async fn correct_own_address(&mut self, queried: &Connector, timeout: Duration) {
         if (self.address_of(self)).is_none_or(|own| own == queried.info().addr()) {
             return;
         }
@@ -31,11 +27,7 @@ impl View {
 
     /// A shard that returns after CLUSTER FORGET still claims its slots. If most other primaries
     /// have forgotten one of this view, takes the view of one of them.
-    pub(in crate::store) async fn drop_forgotten_shards(
-        &mut self,
-        queried: &Connector,
-        timeout: Duration,
-    ) {
+    pub(crate) async fn drop_forgotten_shards(&mut self, queried: &Connector, timeout: Duration) {
         let views: Vec<_> = self.query_peers(queried, true, timeout).collect().await;
         let views = views.iter().flatten().filter(|v| v.is_same_cluster(self));
         let corrected = self.primary_ids.iter().find_map(|id| {

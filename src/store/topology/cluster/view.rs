@@ -7,17 +7,17 @@ use redis::{ConnectionAddr, RedisResult, Value};
 use std::collections::{BTreeMap, HashMap};
 
 /// Stands for a node whose peers found another process at its address. Connections to it fail.
-pub(in crate::store) fn no_address() -> ConnectionAddr {
+pub(crate) fn no_address() -> ConnectionAddr {
     ConnectionAddr::Tcp("0.0.0.0".to_owned(), 0)
 }
 
 /// The cluster according to one node.
 #[derive(Clone, Debug, Default)]
-pub(in crate::store) struct View {
+pub(crate) struct View {
     /// Whether `cluster_state` is `ok`.
-    pub(in crate::store) is_up: bool,
+    pub(crate) is_up: bool,
     /// Sorted by slot.
-    pub(in crate::store) primaries: Vec<(SlotRange, ConnectionAddr)>,
+    pub(crate) primaries: Vec<(SlotRange, ConnectionAddr)>,
     /// The node ID for each entry of `primaries`.
     pub(super) primary_ids: Vec<String>,
     /// The primaries and their available replicas, by ID.
@@ -28,7 +28,7 @@ pub(in crate::store) struct View {
     current_epoch: u64,
     pub(super) own_id: Option<String>,
     /// The slots that the node is migrating key by key.
-    pub(in crate::store) migrating: Vec<u16>,
+    pub(crate) migrating: Vec<u16>,
     /// Some proxies provide the cluster commands without reporting cluster mode.
     pub(super) reports_cluster_mode: bool,
 }
@@ -39,22 +39,22 @@ impl View {
     }
 
     /// Not the opposite of `is_same_cluster`, because some proxies report no node IDs.
-    pub(in crate::store) fn is_other_cluster(&self, other: &Self) -> bool {
+    pub(crate) fn is_other_cluster(&self, other: &Self) -> bool {
         !self.epochs.is_empty() && !other.epochs.is_empty() && !self.is_same_cluster(other)
     }
 
     /// Whether the views are of two working clusters.
-    pub(in crate::store) fn conflicts_with(&self, other: &Self) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         self.is_up && other.is_up && self.is_other_cluster(other)
     }
 
-    pub(in crate::store) fn unassigned_slots(&self) -> usize {
+    pub(crate) fn unassigned_slots(&self) -> usize {
         let assigned = self.primaries.iter().map(|(range, _)| range.len()).sum();
         slots::ALL.len().saturating_sub(assigned)
     }
 
     /// Whether the node considers itself the primary of all these slots.
-    pub(in crate::store) fn serves(&self, slots: &SlotRange) -> bool {
+    pub(crate) fn serves(&self, slots: &SlotRange) -> bool {
         self.owners().any(|((range, _), id)| {
             let is_own = self.own_id.as_ref().is_none_or(|own| own == id);
             is_own && range.contains(slots.start()) && range.contains(slots.end())
@@ -67,7 +67,7 @@ impl View {
 
     /// Whether this view replaces a primary of `known` with one that has an older epoch, because it
     /// has missed a failover. An operator who replaces a dead shard does so on purpose.
-    pub(in crate::store) fn undoes_failover(
+    pub(crate) fn undoes_failover(
         &self,
         known: &Self,
         is_dead: impl Fn(&ConnectionAddr) -> bool,
@@ -108,7 +108,7 @@ impl View {
 }
 
 /// Queries the node of `connector`.
-pub(in crate::store) async fn query(
+pub(crate) async fn query(
     connector: &Connector,
     connection: &mut MultiplexedConnection,
 ) -> RedisResult<View> {

@@ -13,7 +13,7 @@ const PROVISIONAL_PERIOD: Duration = Duration::from_secs(60);
 
 /// The choice of a starting instance: the newest primary of the deployment with the most Sentinels.
 /// `None` if there is a tie.
-pub(in crate::store) fn first_choice<'a>(reports: &[&'a Report]) -> Option<&'a Report> {
+pub(crate) fn first_choice<'a>(reports: &[&'a Report]) -> Option<&'a Report> {
     let deployment = |report: &Report| {
         let related = reports.iter().filter(|r| r.is_same_deployment(report));
         Vec::from_iter(related.copied())

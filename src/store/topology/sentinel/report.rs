@@ -15,14 +15,14 @@ type Fields = HashMap<String, String>;
 
 /// The primary according to one Sentinel.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct Report {
+pub(crate) struct Report {
     pub(super) sentinel: String,
-    pub(in crate::store) primary: ConnectionAddr,
+    pub(crate) primary: ConnectionAddr,
     /// Increases with every failover.
     pub(super) epoch: u64,
     /// The other Sentinels by ID, with their addresses unless they are down. `None` without
     /// permission.
-    pub(in crate::store) peers: Option<HashMap<String, Option<ConnectionAddr>>>,
+    pub(crate) peers: Option<HashMap<String, Option<ConnectionAddr>>>,
     /// Whether the primary is down, and no failover is in progress.
     pub(super) is_stuck: bool,
     /// Identifies the Sentinel under any ACL, because another process needs another connection.
@@ -43,7 +43,7 @@ pub(super) enum Role {
 }
 
 impl Report {
-    pub(in crate::store) fn is_same_deployment(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_deployment(&self, other: &Self) -> bool {
         let has_data = [self.role, other.role] == [Some(Role::Primary); 2];
         self.primary == other.primary
             || !self.data_ids.is_disjoint(&other.data_ids)
@@ -60,7 +60,7 @@ impl Report {
     }
 
     /// Adds the role of the primary, and the IDs that a promoted replica inherits. Writes nothing.
-    pub(in crate::store) async fn inspect_primary(&mut self, data: &Connector, timeout: Duration) {
+    pub(crate) async fn inspect_primary(&mut self, data: &Connector, timeout: Duration) {
         let mut pipeline = redis::pipe();
         pipeline.cmd("HELLO").get(keys::data_marker(0));
         pipeline.cmd("INFO").arg("replication");
@@ -88,7 +88,7 @@ fn ids<'a>(ids: impl Iterator<Item = &'a str>) -> HashSet<String> {
 }
 
 /// Queries the Sentinel of `connector`. The inner error leaves the connection usable.
-pub(in crate::store) async fn query(
+pub(crate) async fn query(
     connector: &Connector,
     connection: &mut MultiplexedConnection,
     name: &str,

@@ -8,7 +8,7 @@ use crate::support::metrics::Scrape;
 use crate::support::postgres::Postgres;
 use crate::support::program::Program;
 use crate::support::redis::{PASSWORD, RedisOptions};
-use claimlock::access::Digest;
+use claimlock::testing::Digest;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use tonic_types::StatusExt as _;

@@ -119,7 +119,7 @@ async fn deleted_after_token_retention(f: &mut Fixture) {
 
 #[behaviour(claims)]
 async fn retentions_are_configurable(backend: Backend) {
-    let settings = Settings {
+    let settings = Config {
         memory: MINUTE,
         max_retention: HOUR,
         ..patient()

@@ -8,7 +8,7 @@ use crate::support::expect::*;
 use crate::support::outcome::{FIRST, assert_about};
 use crate::support::requests::*;
 use crate::support::{Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::{ClaimInfo, ClaimState, Claimed};
+use claimlock_client::proto::{ClaimInfo, ClaimState, Claimed};
 use futures_util::future::join_all;
 use std::time::Duration;
 

@@ -201,7 +201,7 @@ async fn realtime_returns_before_deadline(f: &mut Fixture) {
 
 #[behaviour(claims)]
 async fn drain_redirects_waiters(f: &mut Fixture) {
-    let settings = Settings {
+    let settings = Config {
         drain_grace: WAIT,
         ..patient()
     };

@@ -1,13 +1,13 @@
 //! Streams during a graceful shutdown.
 
 use super::*;
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 
 #[behaviour(locks)]
 async fn leases_survive(f: &mut Fixture) {
     let drain_grace = Duration::from_secs(4);
     let server = f
-        .serve(Settings {
+        .serve(Config {
             drain_grace,
             ..patient()
         })

@@ -9,7 +9,7 @@ use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, millis, release, to_millis};
 use crate::support::service::{Coordination, coordination, patient};
 use crate::support::{Backend, Outcome, behaviour, eventually};
-use claimlock_client::internal::proto::{ListLocksRequest, LossReason};
+use claimlock_client::proto::{ListLocksRequest, LossReason};
 use nix::sys::signal::Signal;
 use std::error::Error as _;
 use std::net::SocketAddr;

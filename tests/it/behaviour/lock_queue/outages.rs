@@ -7,7 +7,7 @@ use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::{acquire, release, token};
 use crate::support::{Backend, Stores, behaviour, eventually};
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use std::time::Instant;
 use tokio::time::sleep;
 
@@ -89,7 +89,7 @@ async fn restart_keeps_order(backend: Backend) {
         args: vec!["--appendfsync".to_owned(), "always".to_owned()],
         ..RedisOptions::default()
     };
-    let mut f = TwoInstances::on(Stores::with(backend, options).await, Settings::default()).await;
+    let mut f = TwoInstances::on(Stores::with(backend, options).await, Config::default()).await;
     let waiters = f.enqueue("r", 0..16).await;
     wait_for_heartbeat(&f.redis, 15).await;
     f.redis.restart().await;
@@ -100,7 +100,7 @@ async fn restart_keeps_order(backend: Backend) {
 
 #[behaviour(locks, redis_locks)]
 async fn empty_restart(backend: Backend) {
-    let mut f = TwoInstances::on(Stores::start(backend).await, Settings::default()).await;
+    let mut f = TwoInstances::on(Stores::start(backend).await, Config::default()).await;
     let waiters = f.enqueue("r", 0..16).await;
     wait_for_heartbeat(&f.redis, 15).await;
     f.redis.restart().await;
@@ -144,7 +144,7 @@ async fn queue_key_deleted(backend: Backend) {
 
 #[behaviour(locks, redis_locks)]
 async fn long_pause_keeps_order(backend: Backend) {
-    let mut f = TwoInstances::on(Stores::start(backend).await, Settings::default()).await;
+    let mut f = TwoInstances::on(Stores::start(backend).await, Config::default()).await;
     let mut waiters = f.enqueue("r", 0..10).await;
     // These leases expire during the pause. Each instance has the first waiter of some.
     let mut queues = Vec::new();
@@ -172,7 +172,7 @@ async fn long_pause_keeps_order(backend: Backend) {
 async fn late_reconnect_keeps_order(backend: Backend) {
     let mut f = TwoInstances::start(backend).await;
     let to_redis = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let late = f.serve_at(&to_redis.redis_url(), Settings::default()).await;
+    let late = f.serve_at(&to_redis.redis_url(), Config::default()).await;
     let clients = [late.coordination().await, f.client(0)];
     f.call(acquire("s", "holder").lease(secs(30)))
         .await

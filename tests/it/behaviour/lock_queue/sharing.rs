@@ -5,7 +5,7 @@ use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, release, share};
 use crate::support::{Backend, behaviour};
-use claimlock_client::internal::proto::AcquireLockRequest;
+use claimlock_client::proto::AcquireLockRequest;
 use futures_util::future::join_all;
 use std::cell::Cell;
 

@@ -4,7 +4,7 @@ use super::{DELAY, HOLD, LEASE, assert_left, dump, names};
 use crate::support::builders::*;
 use crate::support::requests::{acquire, millis, release, renew_lock, share, to_millis};
 use crate::support::{Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 
 #[behaviour(locks, shared)]
 async fn force_one_holder_or_all(f: &mut Fixture) {

@@ -6,7 +6,7 @@ use crate::support::outcome::Request;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::service::patient;
 use crate::support::{Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::{AcquireLockRequest, LossReason};
+use claimlock_client::proto::{AcquireLockRequest, LossReason};
 
 /// Acquires through a new instance, which has seen no fencing token.
 async fn fence_elsewhere(f: &Fixture, request: AcquireLockRequest) -> i64 {

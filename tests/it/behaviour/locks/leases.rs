@@ -4,7 +4,7 @@ use super::{DELAY, HOLD, LEASE, assert_left, dump};
 use crate::support::builders::*;
 use crate::support::requests::{acquire, millis, release, renew_lock, to_millis};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 
 #[behaviour(locks)]
 async fn never_shortened(f: &mut Fixture) {

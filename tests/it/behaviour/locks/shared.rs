@@ -5,7 +5,7 @@ use crate::support::builders::*;
 use crate::support::failures::invalid;
 use crate::support::requests::{acquire, millis, release, renew_lock, share, to_millis};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 

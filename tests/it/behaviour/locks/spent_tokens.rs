@@ -5,7 +5,7 @@ use crate::support::builders::*;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::LossReason::{self, *};
+use claimlock_client::proto::LossReason::{self, *};
 use std::time::Duration;
 
 /// Checks that token "a" is spent for exactly this much longer.

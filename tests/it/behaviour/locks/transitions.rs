@@ -6,7 +6,7 @@ use crate::support::failures::{error_details, invalid};
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, millis, release, token};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
-use claimlock_client::internal::proto::{AcquireLockRequest, LockInfo, LockMode, LossReason};
+use claimlock_client::proto::{AcquireLockRequest, LockInfo, LockMode, LossReason};
 use futures_util::future::join_all;
 use std::time::Duration;
 use {Cell::*, LockMode::*, Step::*};

@@ -8,14 +8,14 @@ use crate::support::metrics::Scrape;
 use crate::support::postgres::connect;
 use crate::support::program::Program;
 use crate::support::service::unbatched;
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 
 const COUNT: &str = "claimlock_uncertain_claims";
 const EXPIRED: &str = "claimlock_uncertain_expired_total";
 
-async fn first_check(f: &Fixture, settings: Settings) -> Scrape {
+async fn first_check(f: &Fixture, settings: Config) -> Scrape {
     let service = f.serve(settings).await;
     Scrape::wait_for(&service, "claimlock_uncertain_check_ok", 1).await;
     Scrape::of(&service).await
@@ -33,7 +33,7 @@ async fn reported_from_index_per_slot() {
     report_and_resolve(Backend::Redis, unbatched(patient()), 50).await;
 }
 
-async fn report_and_resolve(backend: Backend, settings: Settings, count: u32) {
+async fn report_and_resolve(backend: Backend, settings: Config, count: u32) {
     let f = on_real_clock(backend, settings.clone()).await;
     let cli = Cli::of(&f.service);
     let keys = Vec::from_iter((0..count).map(|number| format!("key-{number:03}")));
@@ -125,7 +125,7 @@ async fn grant_of_crashed_server_is_reported() {
     Scrape::wait_for(&f.service, COUNT, 1).await;
 }
 
-/// Servers before 0.3.0 do not update the index.
+/// A claim can predate the index, or its script can fail to add it.
 #[tokio::test]
 async fn scans_index_missing_claims() {
     let mut f = Fixture::with(Backend::Redis, patient()).await;
@@ -167,7 +167,7 @@ async fn listing_filters(f: &mut Fixture) {
 #[behaviour(claims)]
 async fn unresolved_expiry_is_reported_once(backend: Backend) {
     let logs = Logs::capture();
-    let short = Settings {
+    let short = Config {
         max_retention: MINUTE,
         ..patient()
     };

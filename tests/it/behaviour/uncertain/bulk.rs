@@ -91,15 +91,6 @@ async fn plain_response_fields() {
     assert_stored(header, &field, [b"application/json", b"abcd"], body).await;
 }
 
-#[tokio::test]
-async fn content_type_is_decoded_to_fit_the_limit() {
-    use base64::prelude::*;
-    let decoded = BASE64_STANDARD.decode("application/json").unwrap();
-    let filler = vec![b'a'; 32 * 1024 - "content-typex".len() - decoded.len()];
-    let header = format!(r#""value":"{}""#, BASE64_STANDARD.encode(&filler));
-    assert_stored(&header, r#""body":"b2s=""#, [&decoded, &filler], "ok").await;
-}
-
 /// Completes claims from a file and from a verdict, with a plain content type and a second header.
 async fn assert_stored(header: &str, body_field: &str, expected: [&[u8]; 2], body: &str) {
     let f = Fixture::start(Backend::Redis).await;

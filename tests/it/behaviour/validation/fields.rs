@@ -3,7 +3,7 @@
 use crate::support::claims::{HOUR, MAX_RETENTION, MINUTE, SECOND};
 use crate::support::reflection::Value;
 use crate::support::requests::token;
-use claimlock_client::internal::proto::{Header, LockMode};
+use claimlock_client::proto::{Header, LockMode};
 use prost::Message as _;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use crate::support::metrics::Scrape;
 use crate::support::program::Program;
 use crate::support::service::{Admin, channel, patient};
 use crate::support::terminal::Terminal;
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use serde_json::{Value, json};
 
 /// Runs until `--count` is reached.
@@ -14,7 +14,7 @@ const UNTIL_COUNT: &str = "--warm-up 0s --duration 1m";
 const MODES: [(&str, &str); 2] = [("unary", ""), ("stream", "--pipeline")];
 
 async fn setup() -> (Fixture, Shell) {
-    let settings = Settings {
+    let settings = Config {
         // A benchmark cannot resume a call, so its streams must be exempt from this.
         max_stream_duration: Some(Duration::from_secs(1)),
         ..patient()

@@ -29,10 +29,28 @@ async fn config_file_is_shared_with_the_server() {
     let (_f, sh) = setup().await;
     sh.write("good", "waiters = 1\n[client]\ntenant = 'a'");
     sh.write("typo", "[client]\nendpint = 'http://a'");
+    sh.write("misplaced", "endpoint = 'http://a'");
     for subcommand in ["health", "config"] {
         sh.exits(0, &format!("{subcommand} --config good")).await;
         let line = format!("{subcommand} --config typo");
         sh.fails(2, &line, &["endpint"]).await;
+        let line = format!("{subcommand} --config misplaced");
+        sh.fails(2, &line, &["unknown field `endpoint`"]).await;
+    }
+}
+
+#[tokio::test]
+async fn piped_config_selects_the_tenant() {
+    let (f, sh) = setup().await;
+    for (line, tenant) in [
+        ("claim k --config /dev/stdin", "first"),
+        ("once k --config /dev/stdin -- true", "second"),
+    ] {
+        let config = format!("[client]\ntenant = '{tenant}'");
+        let output = crate::support::shell::run_with_stdin(sh.command(line, &[]), &config).await;
+        assert_eq!(output.code, 0, "{output:?}");
+        let keys = f.redis.list(&format!("KEYS cl:c:*{tenant}*")).await;
+        assert!(!keys.is_empty(), "{line}");
     }
 }
 

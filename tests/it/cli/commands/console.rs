@@ -4,6 +4,9 @@ use super::*;
 use crate::support::claims::strict_claim;
 use crate::support::credentials::{CredentialsFile, credential, token_of};
 use crate::support::logs::Logs;
+use crate::support::postgres::Database;
+use crate::support::program::Program;
+use crate::support::redis::RedisServer;
 use crate::support::requests::renew_claim;
 use crate::support::{behaviour, builders::*};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -54,6 +57,47 @@ impl Console {
 
     async fn items(&self, page: &str) -> Vec<String> {
         between(&self.all(page).await, r#"name="item" value=""#, '"')
+    }
+}
+
+#[tokio::test]
+async fn old_application_schema_is_refused() {
+    const ADVICE: &str = "apply the output of claimlock schema";
+    const PENDING: &str =
+        "INSERT INTO claimlock_effects (claim, id, scope, key, name, request, tries, used_by)
+        VALUES ('c', repeat('a', 32), '', 'k', 'charge', '', 1, 'worker')";
+    let (redis, reference) = (RedisServer::start().await, "a".repeat(32));
+    for schema in [
+        include_str!("../../../compat/v4/schema.sql"),
+        include_str!("../../../compat/v5/schema.sql"),
+        include_str!("../../../compat/v6/schema.sql"),
+    ] {
+        let database = Database::empty().await;
+        let sql = database.connect().await;
+        sql.batch_execute(schema).await.unwrap();
+        sql.batch_execute(PENDING).await.unwrap();
+        let flag = format!("--steps-database-url={}", database.url());
+
+        let server = Program::ready(&redis.url(), &[&flag]).await;
+        server.wait_for_log(ADVICE).await;
+        let sh = Shell::new(server.grpc);
+        sh.exits(0, &format!("claim {}", database.name())).await;
+
+        let change = format!("allow-retry {reference} --force --yes --reason=r");
+        let get = format!("get {reference}");
+        for line in ["ls", "ls --kind=interrupted", &get, &change] {
+            sh.fails(2, &format!("steps {line} {flag}"), &[ADVICE])
+                .await;
+        }
+        let doctor = format!("doctor --redis-url={} {flag}", redis.url());
+        assert_contains(&sh.stdout(83, &doctor).await, &["FAIL  steps", ADVICE]);
+        let c = Console::start(sh, &flag).await;
+        assert_contains(&c.get("steps").await, &[ADVICE]);
+
+        let upgrade = c.sh.stdout(0, "schema").await;
+        sql.batch_execute(&upgrade).await.unwrap();
+        let pending = c.sh.exits(0, &format!("steps ls {flag}")).await;
+        assert_contains(&pending.stdout, &[&reference]);
     }
 }
 
@@ -179,7 +223,7 @@ async fn search_agrees_with_the_cli(f: &mut Fixture) {
         (66, "get ab --tenant other", zoe),
         (66, "get ab -o json", "--key=ab"),
         (66, "resolve ab --forget --yes --reason r", zoe),
-        (2, "get zoë", r"--scope='it'\''s'"),
+        (2, "get zoë", r#"--scope="it's""#),
     ] {
         c.sh.fails(code, &format!("claims {line}"), &[hint]).await;
     }

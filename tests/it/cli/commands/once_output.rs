@@ -1,7 +1,7 @@
 //! How `claimlock once` streams and stores a job's output.
 
 use super::*;
-use claimlock::config::Settings;
+use claimlock::testing::Config;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 fn print_bytes(count: usize) -> String {
@@ -33,7 +33,7 @@ async fn max_output() {
 
 #[tokio::test]
 async fn output_over_server_limit_is_omitted() {
-    let settings = Settings {
+    let settings = Config {
         max_response_body: 1000,
         ..crate::support::service::patient()
     };

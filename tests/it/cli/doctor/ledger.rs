@@ -3,7 +3,7 @@
 use super::*;
 use crate::support::ledger::access;
 use crate::support::pgbouncer::Pgbouncer;
-use crate::support::postgres::{Database, Postgres, PostgresOptions, UNDO_V10};
+use crate::support::postgres::{Database, Postgres, PostgresOptions, UNDO_V14};
 
 /// `url` may be followed by more flags.
 async fn full_report(f: &Fixture, url: &str) -> Report {
@@ -65,7 +65,7 @@ async fn healthy() {
 
 /// A Unix socket ignores the TLS parameters, so every URL connects.
 #[tokio::test]
-async fn ssl_true_warns_without_failing_strict() {
+async fn ssl_true_warns() {
     let (f, server) = tokio::join!(setup(), postgres(|o| o.fsync = true));
     let (sh, url) = (Shell::new(f.service.grpc), server.new_url().await);
     let (redis, fix) = (
@@ -74,7 +74,8 @@ async fn ssl_true_warns_without_failing_strict() {
     );
     #[rustfmt::skip]
     let cases = [
-        (format!("doctor --strict --redis-url {redis} --ledger-url {url}?ssl=true"), 0, true),
+        (format!("doctor --redis-url {redis} --ledger-url {url}?ssl=true"), 0, true),
+        (format!("doctor --strict --redis-url {redis} --ledger-url {url}?ssl=true"), 83, true),
         (format!("migrate --ledger-url {url}?ssl=true"), 0, true),
         (format!("config --strict --steps-database-url {url}?ssl=true"), 0, true),
         // This database has no application schema.
@@ -330,6 +331,11 @@ async fn schema_version() {
     report.has("warn ledger schema", "V1__claims", migrate);
     sql(&db, &format!("DROP OWNED BY {user}; DROP ROLE {user}")).await;
 
+    let db = Database::create().await;
+    sql(&db, UNDO_V14).await;
+    let report = diagnose(&f, &format!("{} --no-migrate", db.url())).await;
+    report.has("fail ledger schema", "V14__timeline", migrate);
+
     let (db, row) = (Database::create().await, "999, 'x', '2100-01-01T00:00:00Z'");
     let insert = format!("INSERT INTO claimlock.schema_history VALUES ({row}, '1')");
     sql(&db, &insert).await;
@@ -356,14 +362,9 @@ async fn grants_are_documented_and_sufficient() {
     report.assert_faults(&[]);
 
     let revoke = format!("REVOKE ALL ON FUNCTION claimlock.claim_batch FROM {user}");
-    for (change, check, advice) in [
-        (&*revoke, "warn ledger rights", "GRANT EXECUTE"),
-        (UNDO_V10, "warn ledger schema", "claimlock migrate"),
-    ] {
-        sql(&db, change).await;
-        let report = diagnose(&f, &format!("{url} --no-migrate")).await;
-        report.has_only(check, "", advice);
-    }
+    sql(&db, &revoke).await;
+    let report = diagnose(&f, &format!("{url} --no-migrate")).await;
+    report.has_only("warn ledger rights", "", "GRANT EXECUTE");
 
     let mut settings = patient();
     settings.ledger = access(&url);

@@ -54,6 +54,8 @@ async fn missing_version() {
     tokio::spawn(stub.serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener)));
     let report = diagnose(&sh, &redis.admin_url()).await;
     report.has("ok health", "serving", "");
-    report.has_only("warn service version", "", "claimlock-version");
+    report.has("warn service version", "", "claimlock-version");
+    // The stub has no other service.
+    report.assert_faults(&["warn service version", "warn uncertain claims"]);
     assert_eq!(report.output.code, 0);
 }

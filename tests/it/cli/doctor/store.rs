@@ -24,8 +24,6 @@ async fn healthy() {
     let table = sh.stdout(0, &strict).await;
     let levels: Vec<_> = table.lines().map(|line| &line[..6]).collect();
     assert_eq!(levels, ["ok    "; 16], "{table}");
-    let deprecated = sh.exits(0, &format!("{strict} --memory=10m")).await;
-    assert_contains(&deprecated.stdout, &["token-retention"]);
 }
 
 #[tokio::test]

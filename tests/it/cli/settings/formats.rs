@@ -61,14 +61,35 @@ async fn password_file_with_bom_or_whitespace() {
     for (content, password) in [
         (windows(&format!("{SECRET}\n")), SECRET.to_owned()),
         (format!(" {SECRET} \n\n"), format!(" {SECRET} ")),
-        (format!("\u{feff}{SECRET}\n"), format!("\u{feff}{SECRET}")),
-        (format!("{SECRET}\n\n"), format!("{SECRET}\n")),
     ] {
         let mut acl = redis::cmd("ACL");
         acl.arg(&["SETUSER", "claimlock", "resetpass", &format!(">{password}")]);
         acl.exec_async(&mut redis.connect().await).await.unwrap();
         let file = home.write("password", &content);
         Program::ready(&redis.url(), &["--redis-password-file", &file]).await;
+    }
+}
+
+#[test]
+fn undecodable_files_are_refused() {
+    let home = Home::new();
+    let key = format!("k {}=\n", "A".repeat(43));
+    let (file, ledger) = (home.path("file"), "--ledger-url=postgres://u@127.0.0.1:1/d");
+    for (end, cause) in [
+        (&b"# caf\xe9"[..], "line 2: not UTF-8"),
+        ("\u{feff}# b".as_bytes(), "line 2: stray byte order mark"),
+    ] {
+        fs::write(&file, [key.as_bytes(), end].concat()).unwrap();
+        for flag in [
+            "--config=",
+            "--sealing-keys-file=",
+            "--redis-url=redis://127.0.0.1:1 --redis-password-file=",
+            &format!("{ledger} --ledger-password-file="),
+            &format!("{ledger}?password_file="),
+        ] {
+            let output = home.config(&format!("{flag}{file}"));
+            output.assert_rejected(&[&file, cause]);
+        }
     }
 }
 

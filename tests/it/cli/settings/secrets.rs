@@ -95,7 +95,7 @@ fn misplaced_secret_is_not_echoed() {
     let home = Home::new();
     let url = reveal(URLS[0].1);
     let pairs = reveal("host=h password='a ***'");
-    for name in "config memory grpc-addr log-level redis-url-file".split(' ') {
+    for name in "config token-retention grpc-addr log-level redis-url-file".split(' ') {
         home.set("flag", name, &url).assert_rejected(&[]);
     }
     for (line, argument) in [
@@ -111,7 +111,7 @@ fn misplaced_secret_is_not_echoed() {
         format!("redis-url = {url}"),
         format!("redis-url = '{url}"),
         format!("redis-url = ['{url}']"),
-        format!("memory = '{url}'"),
+        format!("token-retention = '{url}'"),
         format!("ledger-url = {pairs}"),
         format!("\nredis-pasword = '{SECRET}'"),
         format!("[{SECRET}"),

@@ -71,31 +71,6 @@ fn precedence() {
 }
 
 #[test]
-fn memory_is_an_alias_of_token_retention() {
-    let home = Home::new();
-    let (old, new) = ("memory", "token-retention");
-    // The flag, variable and file, and the setting that takes effect.
-    #[rustfmt::skip]
-    let cases = [
-        ("--memory=1m", Some(new), "", (old, "1m", "flag")),
-        ("--token-retention=1m", Some(old), "", (new, "1m", "flag")),
-        ("", Some(old), "token-retention = '3m'", (old, "2m", "environment")),
-        ("", Some(new), "memory = '3m'", (new, "2m", "environment")),
-        ("", None, "memory = '3m'", (old, "3m", "file")),
-        ("", None, "memory = '3m'\ntoken-retention = '4m'", (new, "4m", "file")),
-    ];
-    for (flag, variable, file, (name, value, source)) in cases {
-        let flags = format!("{flag} --config {}", home.write("c.toml", file));
-        let output = home.config_with(&flags, variable.map(|name| (name, "2m")).as_slice());
-        output.assert_setting(name, value, source);
-        assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
-        assert_contains(&output.stderr, &[new]);
-    }
-    let output = home.config("--memory=25h");
-    output.assert_rejected(&["--memory", "24h"]);
-}
-
-#[test]
 fn invalid_file() {
     let home = Home::new();
     for (text, message) in [

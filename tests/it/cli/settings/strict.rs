@@ -57,8 +57,8 @@ fn serve_is_strict_from_any_source() {
 #[test]
 fn harmless_warnings_are_allowed() {
     let service_link = [("service-host", "127.0.0.1")];
-    let output = Home::new().config_with("--strict --memory=1m", &service_link);
-    assert_eq!((output.code, output.stderr.lines().count()), (0, 2));
+    let output = Home::new().config_with("--strict", &service_link);
+    assert_eq!((output.code, output.stderr.lines().count()), (0, 1));
 }
 
 #[test]

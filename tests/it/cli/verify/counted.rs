@@ -129,7 +129,7 @@ async fn strict_verdicts() {
         ("restamps", COUNT, &[("replay", FAIL)], 83, "body"),
         ("late-leak,marked", COUNT, &[("other-user", NOT_PROVEN)], 84, "first user's"),
         ("late-leak,short-ids", COUNT, &[("other-user", NOT_PROVEN)], 84, "first user's"),
-        ("late-leak,compressed", "", &[("replay", NOT_PROVEN), ("concurrent", NOT_PROVEN), ("other-user", NOT_PROVEN), ("disconnect", INCONCLUSIVE)], 84, "first user's"),
+        ("late-leak,compressed", "", &[("replay", NOT_PROVEN), ("concurrent", NOT_PROVEN), ("other-user", INCONCLUSIVE), ("disconnect", INCONCLUSIVE)], 84, "may be a leak"),
         ("anon-leak,marked", COUNT, &[("anonymous", NOT_PROVEN)], 84, "first user's"),
         ("anon-leak,short-ids", COUNT, &[("anonymous", NOT_PROVEN)], 84, "first user's"),
         ("anon-login,no-id", COUNT, &[("anonymous", PASS)], 0, ""),

@@ -10,7 +10,7 @@ use crate::support::postgres::{Database, Postgres, create_worker};
 use crate::support::redis::rewriter::Words;
 use crate::support::requests::{abandon, claim, complete, millis, renew_claim, token};
 use crate::support::{Backend, Stores};
-use claimlock_client::internal::proto::AbandonEffect;
+use claimlock_client::proto::AbandonEffect;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 

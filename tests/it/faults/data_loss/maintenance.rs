@@ -8,7 +8,7 @@ use crate::support::ledger::wait_for_row;
 use crate::support::postgres::Postgres;
 use crate::support::program::{FILE, Program};
 use crate::support::requests::claim;
-use claimlock::ledger::HEALTH_CHECK_INTERVAL;
+use claimlock::testing::HEALTH_CHECK_INTERVAL;
 use nix::sys::signal::Signal;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};

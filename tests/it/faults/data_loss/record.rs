@@ -13,7 +13,7 @@ use crate::support::program::Program;
 use crate::support::requests::{abandon, acquire, claim, complete, millis, renew_claim};
 use crate::support::shell::{Process, Shell, assert_contains, run};
 use crate::support::{Backend, Outcome, Stores};
-use claimlock_client::internal::proto::AbandonEffect;
+use claimlock_client::proto::AbandonEffect;
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -317,7 +317,7 @@ async fn expires_with_max_retention() {
 cases! { ledger_loss:
     failover("failover", "--no-migrate"),
     restore("restore", "--no-migrate"),
-    restore_without_v13("restore without V13", "--no-migrate"),
+    restore_without_grant("restore without a grant", "--no-migrate"),
     replaced("replace", "--no-migrate"),
     replaced_strict("replace", "--strict"),
 }
@@ -329,8 +329,8 @@ async fn ledger_loss(event: &str, flag: &str) {
     );
     let (sql, empty) = (pg.connect("postgres").await, Database::create().await);
     create_worker(&sql, "worker").await;
-    if event.ends_with("V13") {
-        sql.batch_execute("DROP FUNCTION claimlock.merge_data_losses")
+    if event.ends_with("grant") {
+        sql.batch_execute("REVOKE ALL ON FUNCTION claimlock.merge_data_losses FROM worker")
             .await
             .unwrap();
     }

@@ -13,7 +13,7 @@ use crate::support::requests::{acquire, release, renew_lock};
 use crate::support::service::{Admin, Coordination, channel};
 use crate::support::stores::skip_quarantine;
 use crate::support::{Backend, Outcome, Stores, eventually};
-use claimlock_client::internal::proto::LossReason;
+use claimlock_client::proto::LossReason;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;

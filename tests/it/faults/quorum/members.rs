@@ -11,7 +11,7 @@ use crate::support::shell::{ClosedPort, Shell};
 use crate::support::stores::{member_series, skip_quarantine, wait_for_vote};
 use crate::support::topology::{Layout, Topology, replicate};
 use crate::support::{Backend, Fixture, Stores, eventually};
-use claimlock::config::RedisUrl;
+use claimlock::testing::RedisUrl;
 use std::time::Instant;
 use tonic::Code;
 use tonic_health::pb::health_check_response::ServingStatus;

@@ -11,9 +11,7 @@ use crate::support::shell::Shell;
 use crate::support::stores::wait_for_vote;
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{Fixture, Outcome, eventually};
-use claimlock_client::internal::proto::{
-    AcquireLockRequest, ListLocksRequest, LossReason, Released,
-};
+use claimlock_client::proto::{AcquireLockRequest, ListLocksRequest, LossReason, Released};
 
 fn long(resource: &str, name: &str) -> AcquireLockRequest {
     acquire(resource, name).lease(secs(200))

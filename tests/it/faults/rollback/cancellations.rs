@@ -7,7 +7,7 @@ use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{abandon, acquire, claim, complete, release, response};
 use crate::support::service::{Coordination, patient, settle, store_timeout, unbatched};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
-use claimlock_client::internal::proto::AbandonEffect;
+use claimlock_client::proto::AbandonEffect;
 use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

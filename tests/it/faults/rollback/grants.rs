@@ -4,7 +4,7 @@ use super::{Call, EXITS, Exit, LEASE, Proxied, STAGES, Stage, long_acquire, long
 use crate::support::builders::*;
 use crate::support::requests::*;
 use crate::support::{Fixture, Outcome};
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 
 #[tokio::test]
 async fn claim_and_lock_are_freed() {

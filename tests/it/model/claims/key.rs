@@ -4,8 +4,8 @@ use super::record::{Record, State, fingerprint};
 use crate::model::{Reply, SPENT_TOKEN_RETENTION, Tick, duration, timestamp};
 use crate::support::Outcome::{self, Abandoned, Completed, Lost};
 use bytes::Bytes;
-use claimlock_client::internal::proto::resolve_claim_request::Resolution;
-use claimlock_client::internal::proto::{self, *};
+use claimlock_client::proto::resolve_claim_request::Resolution;
+use claimlock_client::proto::{self, *};
 use std::collections::HashMap;
 
 #[derive(Clone, Debug)]

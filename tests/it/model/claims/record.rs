@@ -2,7 +2,7 @@
 
 use crate::model::{MAX_RETENTION, Tick, duration, ticks, timestamp};
 use bytes::Bytes;
-use claimlock_client::internal::proto::*;
+use claimlock_client::proto::*;
 
 /// The operation and the request.
 pub type Fingerprint = (String, Option<claim_request::Request>);

@@ -2,7 +2,7 @@
 
 use crate::model::{ProtoDuration, Reply, SPENT_TOKEN_RETENTION, Tick, duration, ticks};
 use crate::support::Outcome::{self, Lost};
-use claimlock_client::internal::proto::{self, *};
+use claimlock_client::proto::{self, *};
 use std::collections::HashMap;
 
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use super::{log, orphan, start};
 use crate::support::data_dir::{DataDir, query, wait_for_exit, wait_for_key};
 use crate::support::{BOUND, eventually};
-use claimlock::store::embedded::{Embedded, EmbeddedSettings};
+use claimlock::testing::{Embedded, EmbeddedSettings};
 use nix::sys::signal::{Signal, kill};
 use std::fs;
 use std::process::Command;
@@ -114,7 +114,7 @@ async fn disk_full_loses_no_acknowledged_write() {
     let disk = SmallDisk::mount();
     let settings = EmbeddedSettings {
         data_dir: disk.0.path().join("data"),
-        fsync_always: false,
+        ..DataDir::new().settings()
     };
     let embedded = Embedded::start(settings.clone()).await.unwrap();
     let (url, filler) = (embedded.redis_url(), disk.0.path().join("filler"));

@@ -12,9 +12,9 @@ use crate::support::responses::claimed;
 use crate::support::service::{Coordination, Service};
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{BOUND, eventually};
-use claimlock::config::Settings;
-use claimlock::domain::tls::ClientCertificates;
-use claimlock_client::internal::proto::AcquireLockRequest;
+use claimlock::testing::Config;
+use claimlock_client::proto::AcquireLockRequest;
+use claimlock_common::tls::ClientCertificates;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -139,7 +139,7 @@ async fn stress_rotation_under_load() {
         required: true,
     };
     let redis = RedisServer::start().await;
-    let settings = Settings {
+    let settings = Config {
         store_timeout: BOUND,
         ..tls_settings(mounted.0.path(), Some(clients))
     };

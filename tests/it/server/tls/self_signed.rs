@@ -5,7 +5,7 @@ use crate::support::certificates::self_signed;
 use crate::support::certificates::tls_settings;
 use crate::support::redis::RedisServer;
 use crate::support::service::Service;
-use claimlock::domain::tls::ClientCertificates;
+use claimlock_common::tls::ClientCertificates;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use std::fs;
 use tempfile::TempDir;

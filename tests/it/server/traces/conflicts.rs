@@ -5,7 +5,7 @@ use crate::support::Outcome;
 use crate::support::leases::*;
 use crate::support::requests::{abandon, release};
 use crate::support::service::Coordination;
-use claimlock_client::internal::proto::AbandonEffect;
+use claimlock_client::proto::AbandonEffect;
 
 const HOLDER: &str = "claimlock.holder.trace_id";
 

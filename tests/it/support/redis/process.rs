@@ -3,6 +3,7 @@
 use super::{ADMIN, PASSWORD, RedisOptions, SERVICE, ServerMode, is_valkey, rules_for};
 use crate::support::faketime::{clock_environment, install_library, preload};
 use crate::support::topology::cluster::NODE_TIMEOUT_MS;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -52,15 +53,21 @@ pub(super) fn spawn(options: &RedisOptions, port: u16, bus_port: u16, directory:
         .stderr(log.try_clone().unwrap())
         .stdout(log);
     if options.movable_clock {
-        command.envs(clock_environment(directory));
-        let mut source = include_str!("libc_allocator.c").to_owned();
-        if is_valkey() {
-            source += include_str!("valkey_clock.c");
-        }
-        let library = install_library(&source, directory);
-        command.env("LD_PRELOAD", format!("{} {}", preload(), library.display()));
+        command.envs(movable_clock(directory));
     }
     command.spawn().expect("redis-server is on PATH")
+}
+
+/// The environment in which `redis-server` reads its clock from a file in this directory.
+pub fn movable_clock(directory: &Path) -> BTreeMap<&'static str, String> {
+    let mut source = include_str!("libc_allocator.c").to_owned();
+    if is_valkey() {
+        source += include_str!("valkey_clock.c");
+    }
+    let library = install_library(&source, directory);
+    let mut environment = BTreeMap::from(clock_environment(directory));
+    environment.insert("LD_PRELOAD", format!("{} {}", preload(), library.display()));
+    environment
 }
 
 /// The admin, the server's user, and the default user for URLs without credentials.

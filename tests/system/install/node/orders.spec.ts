@@ -1,6 +1,6 @@
 import { Claimlock } from "@claimlock/client";
 import { ClaimlockModule, Idempotent } from "@claimlock/client/nest";
-import { startClaimlock, type TestService } from "@claimlock/client/testing";
+import { startClaimlock, type TestServer } from "@claimlock/client/testing";
 import { Controller, type INestApplication, Post } from "@nestjs/common";
 import { Test } from "@nestjs/testing";
 import request from "supertest";
@@ -16,7 +16,7 @@ class OrdersController {
   }
 }
 
-let server: TestService;
+let server: TestServer;
 let app: INestApplication;
 
 const post = (amount: number) =>

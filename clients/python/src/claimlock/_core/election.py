@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, cast
 
-from ..errors import ClaimlockError, DeadlineExceeded, Forbidden, Invalid, Unauthenticated, Unimplemented, UsageError
+from ..errors import ClaimlockError, Forbidden, Invalid, Unauthenticated, UsageError
 from ..outcome import Leader
 from ..request import Duration, LockRequest
 from ..v1 import coordination_pb2 as pb
@@ -20,7 +20,7 @@ from .client import Core, CoroutineFactory, T
 from .handles import HandleRef, LockCore
 from .lease.loss import CLOSED
 from .transport import failure, stream, wire
-from .transport.call import Backoff, log
+from .transport.call import log
 from .util import clock, deferred
 
 ErrorCallback = Callable[[Exception], object]
@@ -254,21 +254,8 @@ class Observer(RetryLoop):
 
 
 async def leader(core: Core, name: str) -> Leader | None:
-    connection, backoff = core.connection(), Backoff()
     message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=wire.lock_name(name))
-    deadline = clock.monotonic() + connection.timeout
-    unimplemented: Unimplemented | None = None
-    while True:
-        try:
-            return _leader_of(await connection.call("WatchLock", message, deadline=deadline))
-        except DeadlineExceeded as error:
-            raise (unimplemented or error) from None
-        except Unimplemented as error:
-            # During an upgrade, a retry may reach a newer server.
-            unimplemented = error
-            if (pause := backoff.next(None, deadline - clock.monotonic(), _MAX_WATCH_BACKOFF)) is None:
-                raise
-            await asyncio.sleep(pause)
+    return _leader_of(await core.connection().call("WatchLock", message))
 
 
 def _leader_of(response: pb.WatchLockResponse) -> Leader | None:

@@ -445,7 +445,7 @@ class ClaimCore(Held):
 
     def _reference(self, name: str) -> str:
         if not (self._identity and self._request_digest):
-            raise UsageError("once, call_once and reference need server version 0.4.0 or newer: upgrade the server")
+            raise UsageError("the server sent no identity for this claim")
         return step_reference(self._identity, name)
 
     def step_fields(self, name: str) -> dict[str, object]:
@@ -575,7 +575,7 @@ class LockCore(Held):
         if self._message.mode == pb.LOCK_MODE_SHARED:
             raise UsageError(f"fence needs an EXCLUSIVE lock, but {self.what} is SHARED")
         if not self._tenant:
-            raise UsageError("fence needs server version 0.4.0 or newer: upgrade the server")
+            raise UsageError("the server sent no tenant for this lock")
         return {
             "tenant": self._tenant,
             "resource": self.resource,

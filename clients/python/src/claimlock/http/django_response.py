@@ -224,10 +224,3 @@ class _AsyncTail(AsyncIterator[bytes]):
     def close(self) -> None:
         # Django closes responses on another thread.
         self._loop.call_soon_threadsafe(self._gone.set)
-
-
-# Deprecated aliases.
-Side = ServerInterface
-SyncSide = WsgiInterface
-AsyncSide = AsgiInterface
-nobody_reads = close_unsent

@@ -78,8 +78,3 @@ def custom_fingerprint(parts: Any) -> Mapping[str, Any]:
     content = Content("" if isinstance(parts, bytes) else "application/json")
     content.feed(parts if isinstance(parts, bytes) else json.dumps(parts).encode())
     return content.request()
-
-
-# Deprecated aliases.
-LARGEST_SENT = MAX_INLINE_BODY
-chosen = custom_fingerprint

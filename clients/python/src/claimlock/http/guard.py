@@ -340,8 +340,6 @@ class Guard(Generic[R, C]):
         except Exception:
             _log.exception("a hook failed")
 
-    tell = call_hook  # Deprecated alias.
-
 
 class Execution(Generic[R, C]):
     """A request that is running under a claim. End it with either ``finish`` or ``fail``."""

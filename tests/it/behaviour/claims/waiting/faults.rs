@@ -47,7 +47,7 @@ async fn poll_replaces_lost_notification(f: &mut Fixture) {
 async fn redis_paused(backend: Backend) {
     let f = on_real_clock(backend, patient()).await;
     // Only this instance has the default store timeout, so only its calls fail during the pause.
-    let other = f.serve(Settings::default()).await;
+    let other = f.serve(Config::default()).await;
     hold(&f, "k").await;
     let completed = Waiter::at(&other, waiting("k", "b")).await;
     grant(&f, claim("short", "a").lease(3 * SECOND)).await;
@@ -110,7 +110,7 @@ async fn cancelled_waiter_is_skipped(f: &mut Fixture) {
 #[behaviour(claims, redis_claims, single_node)]
 async fn late_disconnect_keeps_other_grant(f: &mut Fixture) {
     let to_redis = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let first = f.serve_at(&to_redis.redis_url(), Settings::default()).await;
+    let first = f.serve_at(&to_redis.redis_url(), Config::default()).await;
     let to_first = Proxy::start(Upstream::Tcp(first.grpc));
     for (key, redis_mode) in [("reachable", Mode::Pass), ("delayed", Mode::Hold)] {
         hold(f, key).await;

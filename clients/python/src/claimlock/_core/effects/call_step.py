@@ -25,7 +25,6 @@ from .spans import Span
 from .step_log import RETRY_AFTER
 from .steps import Step, encode, to_arguments
 
-_RESEND_SCHEMA_VERSION = 3
 # In seconds.
 _RECORD_FOR = 10.0
 _RECORD_BACKOFF = 0.25
@@ -84,7 +83,6 @@ class CallStep(Step):
             fields = {**fields, "invocation": self._invocation}
             if resend_within is not None:
                 check_resend_within(resend_within, rerun_after)
-                fields["version"] = _RESEND_SCHEMA_VERSION
             self._arguments = to_arguments(fields, resend_within_ms=resend_within, rerun_after_ms=rerun_after)
             try:
                 return await self._call(run, recover, span)
@@ -170,7 +168,7 @@ class CallStep(Step):
     async def _mark(self, withdrawal: LateWrite) -> None:
         db = self._db
         if self._tries:
-            # Unlike the withdrawal, this works on schema 1. It must never be retried.
+            # This is tried once. If it fails, the withdrawal takes its place.
             try:
                 async with db.connect(self._starvation_timeout) as connection:
                     await connection.query("SELECT claimlock_unsent($1, $2)", self._arguments, self._tries)

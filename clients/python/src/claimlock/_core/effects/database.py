@@ -21,7 +21,6 @@ from .step_log import RETRY_AFTER
 T = TypeVar("T")
 
 LOCK_NOT_AVAILABLE = "55P03"
-UNDEFINED_FUNCTION = "42883"
 _TRANSIENT = ("08", "40", "53", "55", "57", "58", "25006")
 GRACE = 0.5
 """Seconds for which a statement may delay a cancellation or an error."""

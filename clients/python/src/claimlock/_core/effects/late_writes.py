@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from .. import runtime
 from ..idempotency import completion_retry
-from . import drivers
 from .coroutines import block, sleep, spawn
-from .database import DEADLOCK_TIMEOUT, UNDEFINED_FUNCTION, Database, is_transient
+from .database import DEADLOCK_TIMEOUT, Database, is_transient
 
 if TYPE_CHECKING:
     from ..connection import Connection
@@ -71,13 +70,7 @@ class LateWrite:
                 await connection.query(*self._statement)
             self.finish()
         except Exception as error:
-            if self._invocation and drivers.sqlstate(error) == UNDEFINED_FUNCTION:
-                self.finish()
-                _log.warning(
-                    "call %s was not sent, but may stay pending: the output of `claimlock schema` prevents this",
-                    self._reference,
-                )
-            elif not is_transient(error):
+            if not is_transient(error):
                 self.give_up(repr(error))
         self.was_tried = True
 

@@ -18,8 +18,6 @@ from .spans import Span, error_type
 from .step_log import RETRY_AFTER, StepLog, Use
 from .steps import Step, to_arguments
 
-_SCHEMA_VERSION = 2
-
 _log = logging.getLogger("claimlock")
 
 
@@ -107,7 +105,6 @@ class FunctionStep(Step):
                     "and in tests, TransactionTestCase"
                 )
             fields = self._claim.step_fields(self.name) | {
-                "version": _SCHEMA_VERSION,
                 "function": definition.name,
                 "delay_ms": definition.delay_ms,
                 "give_up_ms": definition.give_up_ms,
@@ -156,9 +153,7 @@ async def resume_taken(db: Database, definition: Definition, reply: dict[str, An
             await run.finish(db, reply["input"])
     except Exception as error:
         _log.warning("resuming %s failed: %r", _describe(fields), error, exc_info=error)
-        # Schema 2 issues no tickets, and stores no errors.
-        if "ticket" in reply:
-            await run.report(db, error)
+        await run.report(db, error)
         return False
     return True
 

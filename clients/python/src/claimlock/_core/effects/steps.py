@@ -25,7 +25,9 @@ from .step_log import RETRY_AFTER, Use
 if TYPE_CHECKING:
     from .resumable import StoredRun
 
-_SCHEMA_VERSION = 1
+_SCHEMA_VERSION = 4
+VERSION_CHECK = f"FROM claimlock_enter(CAST(json_build_object('version', {_SCHEMA_VERSION}) AS text))"
+"""Ends a resumer's poll, which has no version parameter, so that an older schema refuses it before it counts a try."""
 # Distinguishes this client's type information from that of other languages.
 _TYPES_PREFIX = "python:"
 _DEFERS_BODY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR

@@ -39,7 +39,7 @@ _RESPONSE_TIMEOUT = ATTEMPT_TIMEOUT
 _MIN_STREAM_AGE = 1.0
 # A stream without leases is closed after this time.
 _IDLE_TIMEOUT = 30.0
-# Delay before reopening a rejected stream, for example on an older server. Also the maximum backoff for streams that
+# Delay before reopening a rejected stream, for example behind a proxy. Also the maximum backoff for streams that
 # open but never respond.
 _REOPEN_DELAY = 60.0
 # A half-closed stream is cancelled if the server has not ended it within this time.

@@ -48,11 +48,7 @@ class Credential:
 
 
 def _read(path: Path) -> str:
-    try:
-        text = text_file.read(path).strip()
-    except OSError as error:
-        raise BadSettings(f"cannot read credential_file {str(path)!r}: {error.strerror}") from error
-    return check_header("credential", text) or ""
+    return check_header("credential", text_file.read("credential_file", path).strip()) or ""
 
 
 def check_header(what: str, text: str | None) -> str | None:

@@ -101,9 +101,7 @@ def failure(code: str, text: str, details: Details, endpoint: str) -> CallFailed
         text = f"{endpoint}: {text}"
     # RESOURCE_EXHAUSTED proves that the call had no effect only if it came from the server.
     nothing_happened = kind in _NOTHING_HAPPENED and not (lacks_reason and kind is ErrorKind.QUOTA)
-    # Servers up to 0.3.0 report it only in the message.
-    not_executed = details.not_executed or text.endswith("; the request was not executed")
-    nothing_happened |= details.reason == OVERLOADED and not_executed
+    nothing_happened |= details.reason == OVERLOADED and details.not_executed
     error = _CLASSES[kind](
         f"{text}{_advice(kind, details, text)}",
         kind=kind,

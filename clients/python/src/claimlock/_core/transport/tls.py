@@ -42,7 +42,7 @@ class TlsFiles:
         ):
             return
         is_valid = self._is_valid_pair()
-        # The check rejects some files that work, such as UTF-16. It applies only if it accepted the current ones.
+        # OpenSSL can reject files that grpc accepts, so the check applies only if it accepted the current ones.
         if is_valid or not self._is_valid:
             self._contents, self._is_valid = contents, is_valid
             self.generation += 1
@@ -63,12 +63,7 @@ class TlsFiles:
 
 
 def _read(what: str, path: str | None) -> bytes | None:
-    if path is None:
-        return None
-    try:
-        return text_file.read(path).encode()
-    except OSError as error:
-        raise BadSettings(f"cannot read {what} {path!r}: {error.strerror}") from error
+    return None if path is None else text_file.read(what, path).encode()
 
 
 def _system_roots() -> bytes | None:

@@ -491,7 +491,7 @@ export type ListUncertainClaimsRequest = Message<"claimlock.v1.ListUncertainClai
   keyPrefix: string;
 
   /**
-   * Reads every key instead of the index, which is late for claims that older servers grant in Redis.
+   * Reads every key instead of the index, which can lack a claim in Redis until a background scan adds it.
    *
    * @generated from field: bool scan = 4;
    */
@@ -885,7 +885,7 @@ export const ListLockWaitersResponseSchema: GenMessage<ListLockWaitersResponse> 
  */
 export type LockWaiter = Message<"claimlock.v1.LockWaiter"> & {
   /**
-   * Empty if the request named no holder, or waits on an older server.
+   * Empty if the request named no holder.
    *
    * @generated from field: string holder = 1;
    */

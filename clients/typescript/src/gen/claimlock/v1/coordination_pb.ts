@@ -264,7 +264,7 @@ export type Claimed = Message<"claimlock.v1.Claimed"> & {
 
   /**
    * The same for every attempt at this key: the SHA-256 of the resolved tenant, the scope and the
-   * key, each prefixed with its length as a big-endian uint64. Unset before server version 0.4.0.
+   * key, each prefixed with its length as a big-endian uint64.
    *
    * @generated from field: optional bytes identity = 9;
    */
@@ -272,7 +272,6 @@ export type Claimed = Message<"claimlock.v1.Claimed"> & {
 
   /**
    * 32 bytes that are the same for matching requests, whichever encryption keys the server has.
-   * Unset before server version 0.4.0.
    *
    * @generated from field: optional bytes request_digest = 10;
    */
@@ -918,7 +917,7 @@ export type LockAcquired = Message<"claimlock.v1.LockAcquired"> & {
   alreadyHeld: boolean;
 
   /**
-   * The lock's tenant, even if the request left it unset. Unset before server version 0.4.0.
+   * The lock's tenant, even if the request left it unset.
    *
    * @generated from field: optional string tenant = 6;
    */
@@ -1193,7 +1192,7 @@ export type Lost = Message<"claimlock.v1.Lost"> & {
 
   /**
    * True if the ledger shows that this token completed the claim, as it does after the holder's own
-   * call of claimlock.complete in SQL. Set only by Complete, RenewClaim and KeepAlive. Since 0.4.0.
+   * call of claimlock.complete in SQL. Set only by Complete, RenewClaim and KeepAlive.
    *
    * @generated from field: optional bool completed_by_holder = 3;
    */

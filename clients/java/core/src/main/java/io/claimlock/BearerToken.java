@@ -1,7 +1,6 @@
 package io.claimlock;
 
 import java.io.IOException;
-import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.regex.Pattern;
 
@@ -20,11 +19,17 @@ final class BearerToken {
       throw new IllegalArgumentException(
           "set only one of CLAIMLOCK_CREDENTIAL and CLAIMLOCK_CREDENTIAL_FILE");
     }
-    if (file != null && reload() == null) {
-      throw new IllegalArgumentException("cannot read a credential from " + file);
+    if (file != null) {
+      loadedAt = Durations.now();
+      try {
+        value = TextFile.read(file).strip();
+      } catch (IOException e) {
+        throw new IllegalArgumentException("cannot read a credential: " + e, e);
+      }
     }
     if (value != null && !PRINTABLE.matcher(value).matches()) {
-      throw new IllegalArgumentException("credential must be printable ASCII, without line breaks");
+      throw new IllegalArgumentException(
+          "credential must be printable ASCII, not empty, and without line breaks");
     }
   }
 
@@ -37,7 +42,7 @@ final class BearerToken {
     if (file != null) {
       loadedAt = Durations.now();
       try {
-        String text = Files.readString(file).strip();
+        String text = TextFile.read(file).strip();
         if (PRINTABLE.matcher(text).matches()) {
           value = text;
         }

@@ -106,8 +106,7 @@ public final class CallException extends ClaimlockException {
   }
 
   boolean wasNotExecuted() {
-    // Servers up to 0.3.0 report it only in the message.
-    return isOverload() && (notExecuted || getMessage().endsWith("; the request was not executed"));
+    return isOverload() && notExecuted;
   }
 
   static CallException overloaded(String detail) {

@@ -18,7 +18,6 @@ import java.util.UUID;
 
 /** One use of {@code callOnce}. */
 final class CallStep<T, X extends Exception> extends Step<T> {
-  private static final int RESEND_SCHEMA_VERSION = 3;
   private static final String NO_TRY = "0";
   private static final long RECORD_RETRY_TIME = 10 * SECOND;
 
@@ -49,7 +48,6 @@ final class CallStep<T, X extends Exception> extends Step<T> {
         step.addProperty("rerun_after_ms", rerunAfter.toMillis());
       }
       if (run instanceof Resendable<?> resendable) {
-        step.addProperty("version", RESEND_SCHEMA_VERSION);
         step.addProperty("resend_within_ms", resendable.window.toMillis());
       }
       arguments = step.toString();
@@ -157,7 +155,7 @@ final class CallStep<T, X extends Exception> extends Step<T> {
     return record(tries, value);
   }
 
-  /** Returns the failure, if any. Never retry this: on schema 1, it can match a later intent. */
+  /** Makes one try, and returns its failure, if any. A withdrawal then takes its place. */
   private Optional<Exception> markUnsent(CallDatabase<X> target, String tries) {
     try {
       target.useDespiteInterrupt(sql -> sql.call("claimlock_unsent", arguments, tries));

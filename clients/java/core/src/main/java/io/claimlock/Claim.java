@@ -238,8 +238,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
 
   private String identity() {
     if (grant.getIdentity().isEmpty() || grant.getRequestDigest().isEmpty()) {
-      throw new IllegalStateException(
-          "once, callOnce and reference require server version 0.4.0 or newer");
+      throw new IllegalStateException("the server sent no identity for this claim");
     }
     return HexFormat.of().formatHex(grant.getIdentity().toByteArray());
   }

@@ -201,7 +201,7 @@ public final class DistributedLock extends Lease implements Fenceable {
             "fence requires exclusive locks, but \"" + lock.resource() + "\" is SHARED");
       }
       if (lock.tenant.isEmpty()) {
-        throw new IllegalStateException("fence requires server version 0.4.0 or newer");
+        throw new IllegalStateException("the server sent no tenant for this lock");
       }
     }
     var sql = new Sql<>(transaction, false);

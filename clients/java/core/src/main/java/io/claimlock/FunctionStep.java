@@ -7,8 +7,6 @@ import java.lang.System.Logger.Level;
 
 /** One use of {@link Resumable#run}, which its claim treats as a single step. */
 final class FunctionStep<I, R> extends Step<R> {
-  private static final int SCHEMA_VERSION = 2;
-
   private final Resumable<I, R> resumable;
   private final ClaimSteps claim;
   private final CallDatabase<?> database;
@@ -31,7 +29,6 @@ final class FunctionStep<I, R> extends Step<R> {
                 + resumable.name
                 + "\"; run it again only after a failure");
       }
-      step.addProperty("version", SCHEMA_VERSION);
       step.addProperty("function", resumable.name);
       step.addProperty("delay_ms", resumable.delay.toMillis());
       step.addProperty("give_up_ms", resumable.giveUpAfter.toMillis());

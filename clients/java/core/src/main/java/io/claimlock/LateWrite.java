@@ -38,11 +38,6 @@ final class LateWrite {
 
   /** Logs that the client will not send this by itself. The cause may be null. */
   void report(Throwable cause) {
-    boolean lacksFunction = cause != null && Sql.state(cause).equals("42883");
-    String text =
-        lacksFunction
-            ? "may stay pending. Apply the output of `claimlock schema` to prevent this"
-            : advice;
-    Session.LOG.log(Level.WARNING, "call " + reference + " " + text, cause);
+    Session.LOG.log(Level.WARNING, "call " + reference + " " + advice, cause);
   }
 }

@@ -22,7 +22,7 @@ public final class Resendable<T> implements StepFunction<String, T, Exception> {
   /**
    * States that {@code run} sends the reference as an idempotency key, which the provider keeps for
    * twice this window. Within it, a call that {@code recover} does not find is sent again at once.
-   * This needs application schema 3, and cannot be combined with {@code rerunAfter}.
+   * This cannot be combined with {@code rerunAfter}.
    */
   public static <T> Resendable<T> within(Duration window, StepFunction<String, T, ?> run) {
     requireNonNull(window, "Resendable.within requires a duration");

@@ -179,8 +179,8 @@ public final class Resumable<I, R> {
       span.error = e;
       Session.LOG.log(
           Level.WARNING, "cannot finish \"%s\" with ID %s".formatted(name, text(step, "id")), e);
-      // Schema 2 issues no tickets, and stores no errors. An interrupt must not wait for the pool.
-      if (reply.has("ticket") && !Sql.isCancellation(e)) {
+      // An interrupt must not wait for the pool.
+      if (!Sql.isCancellation(e)) {
         report(run, database, e);
       }
       Step.restoreInterrupt(e);

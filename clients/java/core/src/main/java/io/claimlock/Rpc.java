@@ -162,7 +162,6 @@ final class Rpc {
     long sentAt;
 
     boolean mayHaveEffect;
-    boolean retriesUnimplemented;
     boolean waitsForSlot = true;
 
     /** If not null, cancelling this context ends the call as an interrupt does. */
@@ -372,7 +371,6 @@ final class Rpc {
         CallException failure, Channels source, ManagedChannel channel, String bearer) {
       return switch (failure.kind()) {
         case UNAVAILABLE, DEADLINE_EXCEEDED -> true;
-        case UNIMPLEMENTED -> retriesUnimplemented;
         case QUOTA -> failure.retryAfter().isPresent();
         case UNAUTHENTICATED ->
             !Objects.equals(token.reload(), bearer) || source.reloadTls(channel);

@@ -13,7 +13,14 @@ import java.util.Optional;
 
 /** Calls the functions that {@code claimlock schema} prints, and maps their errors. */
 record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
-  private static final int SCHEMA_VERSION = 1;
+  private static final int SCHEMA_VERSION = 4;
+
+  /**
+   * Ends a resumer's poll, which has no version parameter, so that an older schema refuses it
+   * before it counts a try.
+   */
+  private static final String VERSION_CHECK =
+      " FROM claimlock_enter(CAST(json_build_object('version', " + SCHEMA_VERSION + ") AS text))";
 
   /** The members that every function's first parameter has. */
   static JsonObject arguments(Lease lease, Duration idleTimeout) {
@@ -68,7 +75,8 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
 
   JsonObject call(String function, String... parameters) throws X {
     String placeholders = String.join(", ", Collections.nCopies(parameters.length, "?"));
-    String value = execute("SELECT " + function + "(" + placeholders + ")", parameters);
+    String check = function.startsWith("claimlock_take") ? VERSION_CHECK : "";
+    String value = execute("SELECT " + function + "(" + placeholders + ")" + check, parameters);
     if (value == null) {
       throw new IllegalStateException("the SqlExecutor returned no value for " + function);
     }

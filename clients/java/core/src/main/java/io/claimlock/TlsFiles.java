@@ -5,7 +5,6 @@ import io.grpc.ChannelCredentials;
 import io.grpc.TlsChannelCredentials;
 import io.grpc.util.CertificateUtils;
 import java.io.IOException;
-import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.PrivateKey;
@@ -87,6 +86,6 @@ final class TlsFiles {
   }
 
   private static ByteString read(Path file) throws IOException {
-    return file == null ? ByteString.EMPTY : ByteString.copyFrom(Files.readAllBytes(file));
+    return file == null ? ByteString.EMPTY : ByteString.copyFromUtf8(TextFile.read(file));
   }
 }

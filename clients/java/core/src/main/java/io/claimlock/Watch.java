@@ -24,7 +24,6 @@ final class Watch {
     Rpc rpc = session.rpc;
     var call = rpc.new Call<>(method, left -> request.setWait(left).build(), rpc.callTimeout);
     call.failsOnOutage = true;
-    call.retriesUnimplemented = true;
     var response = call.send(wait, false);
     var leader =
         new Leader(response.getHolder().getHolder(), response.getHolder().getFencingToken());

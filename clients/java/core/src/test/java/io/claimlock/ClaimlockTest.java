@@ -204,8 +204,8 @@ class ClaimlockTest {
   }
 
   @Test
-  void stepsRefuseAnOlderServer() throws IOException {
-    var older =
+  void stepsRefuseAClaimWithoutIdentity() throws IOException {
+    var faulty =
         new CoordinationServiceGrpc.CoordinationServiceImplBase() {
           @Override
           public void claim(ClaimRequest request, StreamObserver<ClaimResponse> response) {
@@ -215,12 +215,12 @@ class ClaimlockTest {
           }
         };
     var address = new InetSocketAddress(InetAddress.getLoopbackAddress(), 0);
-    var stub = NettyServerBuilder.forAddress(address).addService(older).build().start();
+    var stub = NettyServerBuilder.forAddress(address).addService(faulty).build().start();
     try (var own = new Claimlock(new Settings().endpoint("http://127.0.0.1:" + stub.getPort()))) {
-      var claim = (Claim) own.claim(ClaimOptions.key("older"));
-      assertThatThrownBy(() -> claim.reference("a")).hasMessageContaining("0.4.0");
+      var claim = (Claim) own.claim(ClaimOptions.key("no identity"));
+      assertThatThrownBy(() -> claim.reference("a")).hasMessageContaining("no identity");
       assertThatThrownBy(() -> claim.once((sql, values) -> null, "a", StepCodec.LONG, () -> 1L))
-          .hasMessageContaining("0.4.0");
+          .hasMessageContaining("no identity");
       // These calls have untyped arguments, like Mockito's any(), and must stay unambiguous.
       assertThatThrownBy(() -> claim.once(null, "a", null, null, null))
           .isInstanceOf(RuntimeException.class);

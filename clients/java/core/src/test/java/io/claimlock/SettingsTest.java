@@ -4,7 +4,13 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatIllegalArgumentException;
 
 import com.google.common.base.Splitter;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.HexFormat;
 import java.util.Map;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -52,5 +58,24 @@ class SettingsTest {
     assertThatIllegalArgumentException()
         .isThrownBy(() -> new Claimlock(Settings.from(environment)))
         .withMessageContaining(message);
+  }
+
+  @Test
+  void credentialFileMayStartWithAByteOrderMark(@TempDir Path directory) throws IOException {
+    Path file = Files.writeString(directory.resolve("file"), "\uFEFFtoken\r\n\r\n");
+    assertThat(new BearerToken(new Settings().credentialFile(file)).get()).isEqualTo("token");
+  }
+
+  @ParameterizedTest
+  @CsvSource({"fffe6100, not UTF-8", "636166e9, not UTF-8", "610aefbbbf62, byte order mark"})
+  void rejectsAnUndecodableFile(String hex, String cause, @TempDir Path directory)
+      throws IOException {
+    Path file = Files.write(directory.resolve("file"), HexFormat.of().parseHex(hex));
+    assertThatIllegalArgumentException()
+        .isThrownBy(() -> new BearerToken(new Settings().credentialFile(file)))
+        .withMessageContaining(cause);
+    assertThatIllegalArgumentException()
+        .isThrownBy(() -> new TlsFiles(new Settings().caFile(file)))
+        .withMessageContaining(cause);
   }
 }

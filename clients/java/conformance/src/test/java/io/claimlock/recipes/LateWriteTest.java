@@ -1,7 +1,6 @@
 package io.claimlock.recipes;
 
 import static io.claimlock.StepCodec.TEXT;
-import static io.claimlock.recipes.Servers.ROOT;
 import static io.claimlock.recipes.Servers.attempt;
 import static io.claimlock.recipes.Servers.database;
 import static io.claimlock.recipes.Servers.hikari;
@@ -23,7 +22,6 @@ import io.claimlock.SqlExecutor;
 import io.claimlock.StepCodec;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Proxy;
-import java.nio.file.Files;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
@@ -44,9 +42,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
-import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
-import org.springframework.jdbc.datasource.DriverManagerDataSource;
 
 /** What is specific to Java in late writes. tests/system/effects has the database faults. */
 @Timeout(60)
@@ -152,17 +148,6 @@ class LateWriteTest {
       jdbc.execute(loggedStatement());
     }
     assertThat(retryElsewhere()).isEqualTo("retried");
-  }
-
-  @Test
-  void schema1AsksForAnUpgrade() throws Exception {
-    var old = new DriverManagerDataSource(Servers.createDatabase());
-    new JdbcTemplate(old).execute(Files.readString(ROOT.resolve("tests/compat/v4/schema.sql")));
-    assertThatThrownBy(() -> charge(claim, failingAfterIntent(old), LateWriteTest::never))
-        .hasMessage("connection lost");
-    isDown.set(false);
-    worker.close();
-    assertThat(log).singleElement().asString().contains("may stay pending", "claimlock schema");
   }
 
   @Test

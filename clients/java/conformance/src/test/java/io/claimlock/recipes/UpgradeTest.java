@@ -61,7 +61,7 @@ class UpgradeTest {
 
   @Test
   void pageShowsTheConstructor() throws IOException {
-    String page = Files.readString(Servers.ROOT.resolve("docs/operations/upgrading.md"));
+    String page = Files.readString(Servers.ROOT.resolve("CHANGELOG.md"));
     int start = page.indexOf("Charge {");
     assertThat(Path.of("src/test/java/io/claimlock/recipes/UpgradeTest.java"))
         .content()

@@ -1,0 +1,215 @@
+//! Settings of the subcommands that call a server.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use claimlock_client::{Client, Settings, TlsFiles};
+use clap::Args;
+
+use super::file::ConfigFile;
+use super::flags::{Flags, Topics};
+use super::setting::{Setting, Topic};
+use super::sources::Sources;
+use super::{Origin, SettingsError, values};
+
+pub const TOPIC: Topic = Topic {
+    heading: "Client",
+    settings: &[
+        ENDPOINT,
+        TENANT,
+        CREDENTIAL,
+        CREDENTIAL_FILE,
+        CA_FILE,
+        CERT_FILE,
+        KEY_FILE,
+        CALL_TIMEOUT,
+    ],
+};
+
+const ENDPOINT: Setting = Setting::new(
+    "endpoint",
+    "URL",
+    "Server URL: http://HOST:PORT, or https:// for TLS. Separate several replicas with commas",
+)
+.default("http://127.0.0.1:7420");
+
+const TENANT: Setting = Setting::new("tenant", "NAME", "Tenant that owns the keys and locks")
+    .if_unset("the credential's tenant, or `default`");
+
+const CREDENTIAL: Setting = Setting::new("credential", "TOKEN", "Bearer token").hidden();
+
+const CREDENTIAL_FILE: Setting = Setting::new(
+    "credential-file",
+    "PATH",
+    "File that contains a bearer token, instead of CLAIMLOCK_CREDENTIAL. Reloaded on change",
+);
+
+const CA_FILE: Setting = Setting::new(
+    "ca-file",
+    "PATH",
+    "PEM CA certificates that verify the server",
+)
+.if_unset("system trust store");
+
+const CERT_FILE: Setting = Setting::new(
+    "client-cert-file",
+    "PATH",
+    "PEM client certificate for mutual TLS",
+);
+
+const KEY_FILE: Setting = Setting::new(
+    "client-key-file",
+    "PATH",
+    "PEM private key of the client certificate",
+);
+
+const CALL_TIMEOUT: Setting = Setting::new(
+    "call-timeout",
+    "DURATION",
+    "Timeout of a request and its retries, in addition to any --wait",
+)
+.default("10s")
+.range("10ms", "10m");
+
+/// PEM-encoded certificates or a private key.
+pub type Pem = Vec<u8>;
+
+/// The address, credentials and timeout for calling a server.
+#[derive(Clone)]
+pub struct ClientSettings {
+    /// `http://` or `https://`, host and port.
+    pub endpoint: String,
+    /// The tenant; empty for the credential's tenant.
+    pub tenant: String,
+    /// A bearer token.
+    pub credential: Option<String>,
+    /// A file that contains the bearer token.
+    pub credential_file: Option<PathBuf>,
+    /// Trusted CA certificates.
+    pub ca_pem: Option<Pem>,
+    /// The client certificate and its private key.
+    pub identity_pem: Option<(Pem, Pem)>,
+    /// The file behind `ca_pem`, if it can be read again.
+    pub ca_file: Option<PathBuf>,
+    /// The files behind `identity_pem`, if they can be read again.
+    pub identity_files: Option<(PathBuf, PathBuf)>,
+    /// The timeout of a request and its retries, in addition to any wait.
+    pub call_timeout: Duration,
+    /// The caller's trace context, from `TRACEPARENT`.
+    pub traceparent: Option<String>,
+}
+
+impl ClientSettings {
+    /// Builds a client, which connects lazily.
+    pub fn client(self) -> Result<Client, SettingsError> {
+        let ClientSettings {
+            endpoint,
+            tenant,
+            credential,
+            credential_file,
+            ca_pem,
+            identity_pem,
+            ca_file,
+            identity_files,
+            call_timeout,
+            traceparent,
+        } = self;
+        let files = TlsFiles {
+            ca: ca_file,
+            identity: identity_files,
+        };
+        let settings = Settings {
+            endpoint,
+            tenant,
+            credential,
+            credential_file,
+            ca_pem,
+            identity_pem,
+            call_timeout,
+            traceparent,
+            pipeline: false,
+        };
+        Client::with_tls_files(settings, files)
+            .map_err(|error| SettingsError::new(error.to_string()))
+    }
+}
+
+impl fmt::Debug for ClientSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientSettings")
+            .field("endpoint", &self.endpoint)
+            .field("tenant", &self.tenant)
+            .field("call_timeout", &self.call_timeout)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The flags and variables of the subcommands that call a server.
+#[derive(Args)]
+pub struct ClientArgs {
+    #[command(flatten)]
+    flags: Flags<Self>,
+}
+
+impl Topics for ClientArgs {
+    const TOPICS: &[&[Topic]] = &[&[TOPIC]];
+}
+
+impl ClientArgs {
+    /// `--tenant`, unless it comes from the environment or the configuration file.
+    pub fn explicit_tenant(&self) -> Option<&str> {
+        let tenant = self.flags.0.get(TENANT.name)?;
+        (tenant.origin == Origin::Flag && !tenant.text.is_empty()).then_some(&tenant.text)
+    }
+
+    /// Loads the settings from all sources.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or a setting is invalid.
+    pub fn load(&self) -> Result<ClientSettings, SettingsError> {
+        let file = ConfigFile::read(&self.flags.0, None)?;
+        read(Sources::new(&self.flags.0, &file.client))
+    }
+}
+
+pub fn read(mut sources: Sources) -> Result<ClientSettings, SettingsError> {
+    // Keep the path rather than the token, which may be rotated while a command runs.
+    let (credential, credential_file) = match sources.secret(&CREDENTIAL, &CREDENTIAL_FILE)? {
+        Some(secret) if secret.path.is_some() => (None, secret.path.map(PathBuf::from)),
+        secret => (secret.map(|secret| secret.text), None),
+    };
+    let endpoint = sources.get(&ENDPOINT, values::string)?;
+    // A plaintext connection does not use the TLS files, so they may be placeholders.
+    let [certificate_pem, key_pem]: [fn(&str) -> _; 2] = match endpoint.starts_with("https:") {
+        true => [values::certificate_pem, values::key_pem],
+        false => [values::file_contents; 2],
+    };
+    let certificate = sources.optional(&CERT_FILE, certificate_pem)?;
+    let key = sources.optional(&KEY_FILE, key_pem)?;
+    sources.require(&CERT_FILE, &KEY_FILE)?;
+    sources.require(&KEY_FILE, &CERT_FILE)?;
+    // A pipe, as from process substitution, can be read only once.
+    let mut regular_file = |setting| -> Result<_, SettingsError> {
+        let path = sources.optional(setting, values::path)?;
+        Ok(path.filter(|path| path.is_file()))
+    };
+    Ok(ClientSettings {
+        ca_file: regular_file(&CA_FILE)?,
+        identity_files: regular_file(&CERT_FILE)?.zip(regular_file(&KEY_FILE)?),
+        endpoint,
+        tenant: sources
+            .optional(&TENANT, values::string)?
+            .unwrap_or_default(),
+        credential,
+        credential_file,
+        ca_pem: sources.optional(&CA_FILE, certificate_pem)?,
+        identity_pem: certificate.zip(key),
+        call_timeout: sources.duration(&CALL_TIMEOUT)?,
+        // Set in traced builds and jobs. An invalid header value is dropped, not an error.
+        traceparent: std::env::var_os("TRACEPARENT")
+            .and_then(|text| text.into_string().ok())
+            .filter(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())),
+    })
+}

@@ -1,0 +1,9 @@
+//! Subcommands that check and repair a deployment.
+
+pub(super) mod claims;
+pub(super) mod console;
+pub(super) mod data_loss;
+pub(super) mod health;
+pub(super) mod locks;
+pub(super) mod records;
+pub(super) mod steps;

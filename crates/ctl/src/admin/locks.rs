@@ -1,0 +1,136 @@
+//! `claimlock locks`: administrative commands for locks.
+
+mod get;
+mod ls;
+mod release;
+mod watch;
+
+use std::process::ExitCode;
+
+use claimlock_client::proto::{GetLockRequest, LockHolder, LockInfo, LockMode};
+use claimlock_client::{Client, json};
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+use crate::terminal::humanize::{duration, text};
+use crate::terminal::table;
+use crate::terminal::table::Table;
+use crate::{Error, exit};
+
+const HELP: &str = "\
+Examples:
+  List locks, then inspect and force-release one:
+    claimlock locks ls
+    claimlock locks get nightly-report
+    claimlock locks release nightly-report \\
+      --reason 'node-a hangs in the kernel, rebooted'";
+
+/// List, inspect, watch and force-release locks
+#[derive(Args)]
+#[command(after_help = HELP)]
+pub struct LocksCommand {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Ls(ls::Ls),
+    Get(get::Get),
+    Watch(watch::Watch),
+    Release(release::Release),
+}
+
+impl LocksCommand {
+    pub(crate) async fn run(self) -> Result<ExitCode, Error> {
+        match self.command {
+            Command::Ls(ls) => ls.run().await,
+            Command::Get(get) => get.run().await,
+            Command::Watch(watch) => watch.run().await,
+            Command::Release(release) => release.run().await,
+        }
+    }
+}
+
+async fn fetch(client: &Client, resource: &str) -> Result<LockInfo, Error> {
+    let response = client
+        .get_lock(GetLockRequest {
+            resource: resource.to_owned(),
+            ..Default::default()
+        })
+        .await?;
+    response.lock.ok_or_else(|| Error::Outcome {
+        code: exit::NO_RECORD,
+        text: format!("the lock {resource:?} is free"),
+    })
+}
+
+fn to_json(lock: &LockInfo) -> Value {
+    json::to_value("LockInfo", lock)
+}
+
+pub(crate) fn mode(mode: LockMode) -> &'static str {
+    match mode {
+        LockMode::Unspecified => "unknown",
+        LockMode::Exclusive => "exclusive",
+        LockMode::Shared => "shared",
+    }
+}
+
+/// Formats all fields of a lock, followed by a table of its holders.
+fn details(lock: &LockInfo) -> String {
+    // Destructured so that a new protobuf field causes a compile error.
+    let LockInfo {
+        tenant,
+        resource,
+        holders,
+        queue_length,
+        fencing_token,
+        free_in,
+    } = lock;
+    let mut details = table::pairs(&[
+        ("tenant", text(tenant)),
+        ("resource", text(resource)),
+        ("fencing token", fencing_token.to_string()),
+        ("waiting", queue_length.to_string()),
+        ("free in", duration(*free_in)),
+        ("holders", holders.len().to_string()),
+    ]);
+    if !holders.is_empty() {
+        let rows: Vec<_> = holders.iter().map(row).collect();
+        let mut table = Table::new(vec!["FENCING TOKEN", "MODE", "HELD FOR", "LEASE", "HOLDER"]);
+        details.push('\n');
+        details.push_str(&table.page(&rows));
+    }
+    // A table of its own, because the holder's name, which may contain spaces, ends each row above.
+    let traced = |it: &LockHolder| {
+        Some(vec![
+            it.fencing_token.to_string(),
+            text(it.trace_id.as_ref()?),
+        ])
+    };
+    let traces = Vec::from_iter(holders.iter().filter_map(traced));
+    if !traces.is_empty() {
+        details.push('\n');
+        details.push_str(&Table::new(vec!["FENCING TOKEN", "TRACE ID"]).page(&traces));
+    }
+    details
+}
+
+fn row(one: &LockHolder) -> Vec<String> {
+    let LockHolder {
+        holder,
+        fencing_token,
+        mode: _,
+        held_for,
+        lease_left,
+        trace_id: _,
+    } = one;
+    vec![
+        fencing_token.to_string(),
+        mode(one.mode()).to_owned(),
+        duration(*held_for),
+        duration(*lease_left),
+        text(holder),
+    ]
+}

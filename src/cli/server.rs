@@ -1,4 +1,0 @@
-//! Subcommands that run a server.
-
-pub(super) mod gateway;
-pub(super) mod serve;
