@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use claimlock_client::{Client, Settings, TlsFiles};
@@ -150,6 +151,8 @@ impl fmt::Debug for ClientSettings {
 pub struct ClientArgs {
     #[command(flatten)]
     flags: Flags<Self>,
+    #[arg(skip)]
+    loaded: OnceLock<ClientSettings>,
 }
 
 impl Topics for ClientArgs {
@@ -163,23 +166,23 @@ impl ClientArgs {
         (tenant.origin == Origin::Flag && !tenant.text.is_empty()).then_some(&tenant.text)
     }
 
-    /// Loads the settings from all sources.
+    /// Loads the settings from all sources. Later calls return the same, because a file may be a pipe.
     ///
     /// # Errors
     ///
     /// If a file cannot be read or a setting is invalid.
     pub fn load(&self) -> Result<ClientSettings, SettingsError> {
+        if let Some(settings) = self.loaded.get() {
+            return Ok(settings.clone());
+        }
         let file = ConfigFile::read(&self.flags.0, None)?;
-        read(Sources::new(&self.flags.0, &file.client))
+        let settings = read(Sources::new(&self.flags.0, &file.client))?;
+        Ok(self.loaded.get_or_init(|| settings).clone())
     }
 }
 
 pub fn read(mut sources: Sources) -> Result<ClientSettings, SettingsError> {
-    // Keep the path rather than the token, which may be rotated while a command runs.
-    let (credential, credential_file) = match sources.secret(&CREDENTIAL, &CREDENTIAL_FILE)? {
-        Some(secret) if secret.path.is_some() => (None, secret.path.map(PathBuf::from)),
-        secret => (secret.map(|secret| secret.text), None),
-    };
+    let secret = sources.secret(&CREDENTIAL, &CREDENTIAL_FILE)?;
     let endpoint = sources.get(&ENDPOINT, values::string)?;
     // A plaintext connection does not use the TLS files, so they may be placeholders.
     let [certificate_pem, key_pem]: [fn(&str) -> _; 2] = match endpoint.starts_with("https:") {
@@ -195,6 +198,9 @@ pub fn read(mut sources: Sources) -> Result<ClientSettings, SettingsError> {
         let path = sources.optional(setting, values::path)?;
         Ok(path.filter(|path| path.is_file()))
     };
+    // Keep the path rather than the token, which may be rotated while a command runs.
+    let credential_file = regular_file(&CREDENTIAL_FILE)?;
+    let credential = secret.filter(|_| credential_file.is_none());
     Ok(ClientSettings {
         ca_file: regular_file(&CA_FILE)?,
         identity_files: regular_file(&CERT_FILE)?.zip(regular_file(&KEY_FILE)?),
@@ -202,7 +208,7 @@ pub fn read(mut sources: Sources) -> Result<ClientSettings, SettingsError> {
         tenant: sources
             .optional(&TENANT, values::string)?
             .unwrap_or_default(),
-        credential,
+        credential: credential.map(|secret| secret.text),
         credential_file,
         ca_pem: sources.optional(&CA_FILE, certificate_pem)?,
         identity_pem: certificate.zip(key),

@@ -3,7 +3,7 @@
 use super::*;
 use crate::support::certificates::certificates;
 use crate::support::redis::RedisServer;
-use crate::support::shell::Shell;
+use crate::support::shell::{Shell, run_with_stdin};
 use std::fs;
 
 const ENCODINGS: [fn(&str) -> Vec<u8>; 3] = [
@@ -52,6 +52,46 @@ async fn every_file_in_every_encoding() {
 
         let output = home.set("flag", "redis-url-file", &save("url", "redis://host\n"));
         assert!(output.comment("redis-url").starts_with("redis://host"));
+    }
+}
+
+#[tokio::test]
+async fn every_client_file_from_a_pipe() {
+    let (redis, home) = (RedisServer::start().await, Home(certificates()));
+    let credential =
+        run(&mut home.command("credential new --name=a --tenant=default --role=claim"));
+    home.write("credentials", &credential.stderr);
+    home.write("token", &credential.stdout);
+    let server_flags = [
+        ("tls-cert-file", "server.pem"),
+        ("tls-key-file", "server.key"),
+        ("tls-client-ca-file", "ca.pem"),
+        ("credentials-file", "credentials"),
+    ]
+    .map(|(name, file)| format!("--{name}={}", home.path(file)));
+    let server = Program::ready(&redis.url(), &server_flags.each_ref().map(String::as_str)).await;
+
+    let files = [
+        ("ca-file", home.path("ca.pem")),
+        ("client-cert-file", home.path("client.pem")),
+        ("client-key-file", home.path("client.key")),
+        ("credential-file", home.path("token")),
+    ];
+    let sh = Shell::new(server.grpc);
+    for (piped, path) in &files {
+        let flags = files.each_ref().map(|(name, path)| match name == piped {
+            true => format!("--{name}=/dev/stdin"),
+            false => format!("--{name}={path}"),
+        });
+        let flags = format!("--endpoint=https://{} {}", server.grpc, flags.join(" "));
+        for line in [
+            format!("claim claim-{piped} {flags}"),
+            format!("once once-{piped} {flags} -- true"),
+        ] {
+            let text = fs::read_to_string(path).unwrap();
+            let output = run_with_stdin(sh.command(&line, &[]), &text).await;
+            assert_eq!(output.code, 0, "{line}: {output:?}");
+        }
     }
 }
 
