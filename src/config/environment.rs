@@ -1,6 +1,6 @@
-//! Warns about unknown `CLAIMLOCK_` variables.
+//! Checks for unknown `CLAIMLOCK_` variables.
 
-use claimlock_common::settings::{PREFIX, Warning};
+use claimlock_common::settings::{PREFIX, SettingsError, Warning};
 use std::ffi::OsString;
 
 /// Variables that clients read, or that `once` and `lock` set for a job. `serve` ignores them.
@@ -26,6 +26,16 @@ pub(super) const UNKNOWN: &str =
     "unknown environment variables are ignored; claimlock serve --help lists the known ones";
 const KUBERNETES: &str = "Kubernetes service link variables are ignored; \
                           set enableServiceLinks: false in the pod spec to remove them";
+
+/// Ignoring this variable could shorten the token retention, and a late retry would then run again.
+pub(super) fn refuse_removed_variable() -> Result<(), SettingsError> {
+    match std::env::var_os("CLAIMLOCK_MEMORY") {
+        None => Ok(()),
+        Some(_) => Err(SettingsError::new(
+            "CLAIMLOCK_MEMORY is not a setting; rename it to CLAIMLOCK_TOKEN_RETENTION",
+        )),
+    }
+}
 
 /// Warns about unknown variables that start with [`PREFIX`]. Values may be secrets and are omitted.
 pub(super) fn unknown_variables(

@@ -13,6 +13,7 @@ use claimlock_common::settings::{SettingsError, steps, values};
 use claimlock_domain::quota::Quotas;
 
 pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig, SettingsError> {
+    environment::refuse_removed_variable()?;
     let mut sources = Sources::new(flags, &file.server);
     if let Some(size) = cgroup::memory_limit().and_then(listeners::request_memory_within) {
         sources.set_default(&listeners::REQUEST_MEMORY, size);

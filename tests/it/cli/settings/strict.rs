@@ -55,6 +55,12 @@ fn serve_is_strict_from_any_source() {
 }
 
 #[test]
+fn removed_variable_is_an_error_without_strict() {
+    let output = Home::new().config_with("", &[("memory", "1h")]);
+    output.assert_rejected(&["CLAIMLOCK_MEMORY", "CLAIMLOCK_TOKEN_RETENTION"]);
+}
+
+#[test]
 fn harmless_warnings_are_allowed() {
     let service_link = [("service-host", "127.0.0.1")];
     let output = Home::new().config_with("--strict", &service_link);
