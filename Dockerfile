@@ -15,7 +15,7 @@
 #     -e CLAIMLOCK_TLS_KEY_FILE=/conf/tls.key -v ./conf:/conf:ro …
 
 # At least rust-version in Cargo.toml. Its glibc is the oldest that the binary is sure to run on.
-ARG BUILD_BASE=docker.io/library/rust:1.95-bookworm
+ARG BUILD_BASE=docker.io/library/rust:1.100-bookworm
 # Needs glibc and libgcc.
 ARG SLIM_BASE=gcr.io/distroless/cc-debian13
 # Debian 13 has Valkey 8.1. Existing volumes were written by 8.1, so never use an older version.

@@ -63,7 +63,7 @@ baseline=${BASELINE_BIN:+$(executable "$BASELINE_BIN")}
 
 cd "$(dirname "$0")/.."
 export TOOLS_DIR=${TOOLS_DIR:-$HOME/.local/share/claimlock-tools}
-PATH=$TOOLS_DIR/node/bin:$TOOLS_DIR/go/bin:$PATH:$HOME/.cargo/bin
+PATH=$(printf '%s:' "$TOOLS_DIR"/{node,go,java,maven,python}/bin)$PATH:$HOME/.cargo/bin
 read -ra words <<<"$needs"
 scripts/install-needs.sh redis-server jq "${words[@]}"
 if [[ -z $binary ]]; then

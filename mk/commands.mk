@@ -18,7 +18,7 @@ test-go-client := $(on-debug-binary) CGO_ENABLED=1 CC=cc go -C clients/go test -
 quick-build := --release --locked --config .config/quick-build.toml
 # Where install-needs.sh puts the tools that do not come from apt-get.
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
-export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
+export PATH := $(subst : ,:,$(foreach tool,node go java maven python,$(TOOLS_DIR)/$(tool)/bin:))$(PATH):$(HOME)/.cargo/bin
 
 list-targets = awk -F ':.* $(1) ' '/^[a-z0-9 -]+:.* $(1) / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 

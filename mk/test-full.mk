@@ -28,10 +28,10 @@ test-go: test-needs ## The Go client's own tests, and its Stripe recipe. GOTOOLC
 	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && cd clients/go && $$staticcheck -tags stripe ./internal/effects/...
 	$(on-debug-binary) CGO_ENABLED=0 go -C clients/go test -count 1 -tags stripe -run Stripe ./internal/effects
 
-test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 3.5.
+test-java: test-needs ## The Java client's own tests, on Spring Boot 3.5 and then 4.
 	@$(needs) java
 	cargo test $(workspace) --no-run
-	$(on-debug-binary) $(mvn) --activate-profiles boot4 clean test
+	$(on-debug-binary) $(mvn) --activate-profiles boot3 clean test
 	$(on-debug-binary) $(mvn) clean test
 
 test-stress: test-needs all-clients ## Floods, storms and long histories.

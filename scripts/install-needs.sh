@@ -16,13 +16,14 @@
 #   setup_NAME   runs once they are installed, without root
 set -euo pipefail
 
-CARGO_DENY_VERSION=0.20.2
+CARGO_DENY_VERSION=0.22.3
 CARGO_FUZZ_VERSION=0.13.2
-CARGO_NEXTEST_VERSION=0.9.132
-CARGO_SEMVER_CHECKS_VERSION=0.49.0
-GO_MINOR_VERSION=26
+CARGO_NEXTEST_VERSION=0.9.155
+CARGO_SEMVER_CHECKS_VERSION=0.51.0
 LOCK_TIMEOUT=600
-SQLFLUFF_VERSION=4.5.0
+MAVEN_VERSION=3.10.3
+MAVEN_SHA512=7d3df2acfb4fd2a6e0e2bd19509e336484cc7c205e6c26bdba4cf5656a6513ee64d97e8de0350eb484b8e905c9b4b0058b9a14086293fed788599b593a3c16ff
+SQLFLUFF_VERSION=4.6.1
 TOOLS_DIR=${TOOLS_DIR:-$HOME/.local/share/claimlock-tools}
 
 # Debian packages to install, gathered so that one apt-get does it.
@@ -78,10 +79,7 @@ homebrew_name() {
         gcc | g++ | libc6-dev | make | procps | ca-certificates) ;; # part of macOS or its command-line tools
         redis-server | valkey-tools | etcd-server | php-cli | dpkg-dev) echo "${1%-*}" ;;
         faketime) echo libfaketime ;;
-        nodejs | npm) echo node ;;
-        python3*) echo python ;;
         golang-go) echo go ;;
-        default-jdk-headless) echo openjdk ;;
         lua-check) echo luacheck ;;
         *) echo "$1" ;;
     esac
@@ -250,15 +248,11 @@ need_buildah() {
 
 need_systemd-analyze() { have systemd-analyze || packages+=(systemd); }
 
-# Runs buf, which the npm registry delivers as a binary, and the TypeScript client.
-need_node() {
-    have node || packages+=(nodejs)
-    have npx || packages+=(npm)
-}
-
+# Debian's Node.js, JDK, Maven and Python are too old, so these go in TOOLS_DIR, which the Makefile puts on PATH.
+# Node.js runs buf, which the npm registry delivers as a binary, and the TypeScript client.
 setup_node() {
-    [[ $(node --print 'parseInt(process.versions.node)') -ge 20 ]] || from_conda node nodejs=22 ||
-        fail "Node.js 20 or newer is required; found $(node --version)"
+    have npx && [[ $(node --print 'parseInt(process.versions.node)') -ge 26 ]] || from_conda node nodejs=26 ||
+        fail "Node.js 26 or newer is required: install it from https://nodejs.org, or install micromamba"
 }
 
 # For the Go client and tests/robustness. Since 1.21, Go downloads the toolchain that go.mod requires, unless GOTOOLCHAIN forbids it.
@@ -267,27 +261,31 @@ have_go() { have go && go -C "$(dirname "${BASH_SOURCE[0]}")/../tests/robustness
 need_go() { have go || have micromamba || packages+=(golang-go ca-certificates); }
 
 setup_go() {
-    have_go || from_conda go "go-nocgo=1.$GO_MINOR_VERSION" ||
-        fail "Go 1.$GO_MINOR_VERSION or newer is required: install it from https://go.dev/dl/, or install micromamba"
+    have_go || from_conda go go-nocgo || fail "Go 1.27 or newer is required: install it from https://go.dev/dl/, or install micromamba"
 }
 
-need_java() {
-    # macOS has a javac that only reports the missing JDK.
-    javac -version >/dev/null 2>&1 || packages+=(default-jdk-headless)
-    have mvn || packages+=(maven)
-}
+have_maven() { [[ $(mvn --batch-mode --version 2>/dev/null) =~ Maven\ (3\.[1-9][0-9]|[4-9]) ]]; }
+
+need_java() { have_maven || need_curl; }
 
 setup_java() {
-    javac --release 17 --version >/dev/null 2>&1 || fail "JDK 17 or newer is required; found $(javac -version 2>&1)"
+    javac --release 25 --version >/dev/null 2>&1 || from_conda java openjdk=25 ||
+        fail "JDK 25 or newer is required: install it from https://adoptium.net, or install micromamba"
+    have_maven && return
+    say "installing Maven $MAVEN_VERSION"
+    local archive=$TOOLS_DIR/maven/maven.tar.gz
+    curl --fail --silent --show-error --create-dirs --output "$archive" \
+        "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$MAVEN_VERSION/apache-maven-$MAVEN_VERSION-bin.tar.gz"
+    sha512sum --check --quiet <<<"$MAVEN_SHA512  $archive"
+    tar --extract --file "$archive" --directory "$TOOLS_DIR/maven" --strip-components 1
 }
 
 # For the Python client, in an environment of its own.
-need_python() {
-    have python3 && python3 -c 'import venv, ensurepip' 2>/dev/null || packages+=(python3 python3-venv)
-}
-
 setup_python() {
-    python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' || fail "Python 3.10 or newer is required; found $(python3 --version)"
+    python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || from_conda python python=3.15 ||
+        fail "Python 3.15 or newer with venv is required: install it from https://www.python.org, or install micromamba"
+    # Later steps must not run the older one that Bash has remembered.
+    hash -r
 }
 
 # Builds the database of an example, where there is none built for the machine.
@@ -336,10 +334,9 @@ python_sdk() { # directory in TOOLS_DIR, requirement...
 
 setup_dbos() { python_sdk dbos dbos==3.9.0 sqlalchemy==2.1.10 'psycopg[binary]==3.3.11'; }
 
-need_restate() { need_node; }
-
 setup_restate() {
     local prefix=$TOOLS_DIR/restate package=@restatedev/restate-server@1.8.1
+    setup_node
     # Without --ignore-scripts, a dependency reports the installation over the internet.
     npm ls --prefix "$prefix" "$package" >/dev/null 2>&1 || npm install --prefix "$prefix" --ignore-scripts --no-audit --no-fund "$package"
     python_sdk restate restate-sdk==1.5.5 hypercorn==0.18.0
@@ -349,7 +346,7 @@ setup_temporal() {
     local version=1.7.0
     compgen -G "$TOOLS_DIR/temporal/server/conda-meta/temporalio-cli-$version-*" >/dev/null ||
         from_conda temporal/server "temporalio-cli==$version" || fail "cannot install Temporal's CLI $version, which needs micromamba"
-    python_sdk temporal temporalio==1.38.0
+    python_sdk temporal temporalio==1.39.0
 }
 
 # Checks the model of the lock quorum. It preprocesses models with gcc.
@@ -432,7 +429,6 @@ go_tool() { # program, conda package, Go package to build without micromamba
     link_tool "$1"
 }
 
-need_sqlfluff() { have sqlfluff || need_python; }
 setup_sqlfluff() { python_tool sqlfluff "$SQLFLUFF_VERSION"; }
 need_actionlint() { have actionlint || need_go; }
 setup_actionlint() { go_tool actionlint actionlint=1.7 github.com/rhysd/actionlint/cmd/actionlint@v1.7.12; }
@@ -448,7 +444,6 @@ need_dpkg-dev() { have dpkg-shlibdeps || packages+=(dpkg-dev); }
 need_fakeroot() { have fakeroot || packages+=(fakeroot); }
 need_gh() { have gh || packages+=(gh); }
 need_gpg() { have gpg || packages+=(gnupg); }
-need_twine() { have twine || need_python; }
 setup_twine() { python_tool twine '7.*'; }
 
 # Installs one version of the store. With TOOLS_DIR/NAME/server first on PATH, it replaces any other Redis or Valkey.

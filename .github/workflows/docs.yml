@@ -12,7 +12,7 @@ jobs:
       - uses: actions/checkout@v6
         with: {persist-credentials: false}
       - uses: actions/setup-node@v6
-        with: {node-version: 24, package-manager-cache: false}
+        with: {node-version: 26, package-manager-cache: false}
       - run: make docs-build
       - uses: actions/upload-pages-artifact@v4
         with: {path: target/site}

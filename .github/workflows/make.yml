@@ -8,7 +8,7 @@ jobs:
   make:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # test-images and test-disk-full mount file systems.
       options: --init ${{ inputs.arguments == 'test-full' && '--privileged' || '' }}
     env: {CARGO_INCREMENTAL: 0}

@@ -20,9 +20,9 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0, persist-credentials: false}
-      # npm's trusted publishing, which adds provenance, needs npm 11.5.1 and Node.js 22.14.
+      # For npm's trusted publishing, which adds provenance.
       - uses: actions/setup-node@v6
-        with: {node-version: 24, package-manager-cache: false}
+        with: {node-version: 26, package-manager-cache: false}
       - uses: actions/download-artifact@v7
         with: {name: dist, path: dist}
       - uses: actions/download-artifact@v7

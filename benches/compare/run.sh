@@ -136,7 +136,7 @@ for checkout in "${checkouts[@]}"; do
   fi
   if does spring; then
     mvn --batch-mode --quiet --file "$checkout/clients/java" --activate-profiles bench -DskipTests package >&2 ||
-      missing java "needs JDK 17, Maven, and the benchmark in $checkout"
+      missing java "needs JDK 25, Maven, and the benchmark in $checkout"
   fi
 done
 

@@ -43,7 +43,7 @@ def install(home, needs, stubs, **env):
     )
 
 
-APT_COMMAND = "apt-get install -y --no-install-recommends default-jdk-headless maven prometheus redis-server"
+APT_COMMAND = "apt-get install -y --no-install-recommends php-cli prometheus redis-server"
 
 
 @pytest.mark.parametrize(
@@ -52,11 +52,11 @@ APT_COMMAND = "apt-get install -y --no-install-recommends default-jdk-headless m
         ({"apt-get": ""}, APT_COMMAND),
         ({"apt-get": "", "sudo": "exit 1"}, APT_COMMAND),
         ({"apt-get": "", "apt-cache": "echo found"}, APT_COMMAND.replace("prometheus", "promtool")),
-        ({"uname": "echo Darwin"}, "brew install maven openjdk prometheus redis"),
+        ({"uname": "echo Darwin"}, "brew install php prometheus redis"),
     ],
 )
 def test_one_command_without_root(home, stubs, command):
-    result = install(home, "build redis-server promtool --optional java", stubs)
+    result = install(home, "build redis-server promtool --optional php", stubs)
     assert result.returncode == 1
     _, printed = result.stderr.splitlines()
     assert printed.endswith(command)
