@@ -1,5 +1,5 @@
 /** Preloaded with `node --import`, this exports a checkout service's spans over OTLP. */
 import { OTLPTraceExporter } from "@opentelemetry/exporter-trace-otlp-proto";
-import { NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
+import { registerTracing } from "./register-tracing.js";
 
-new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(new OTLPTraceExporter())] }).register();
+registerTracing(new OTLPTraceExporter());

@@ -48,7 +48,7 @@ describe("connections", () => {
     const used: string[] = [];
     let port = 0;
     for (const address of ["127.0.0.1", "127.0.0.2", "127.0.0.3"]) {
-      const server = http2.createServer().on("stream", (stream, headers) => {
+      const server = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream, headers) => {
         used.push(address);
         assert.equal(headers[":authority"], `claimlock.test:${port}`);
         stream.session?.goaway();
@@ -129,7 +129,7 @@ describe("connections", () => {
 
   it("keep a quiet call open after GOAWAY", async (context) => {
     let calls = 0;
-    const server = http2.createServer().on("stream", (stream) => {
+    const server = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
       calls += 1;
       stream.resume().session?.goaway();
       // Longer than it takes to detect a dead connection.

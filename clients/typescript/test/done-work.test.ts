@@ -242,7 +242,7 @@ class Relay implements AsyncDisposable {
         });
       service.on("error", () => client.destroy()).on("close", () => client.destroy());
       client.pipe(service);
-      service.on("data", (reply) => (this.#isHolding ? held.push(reply) : client.write(reply)));
+      service.on("data", (reply: Buffer) => (this.#isHolding ? held.push(reply) : client.write(reply)));
     });
   }
 }

@@ -228,7 +228,7 @@ describe("pipelined calls", () => {
 
   it("report a rejection after headers", async () => {
     const server = http2.createServer();
-    server.on("stream", (stream) => {
+    server.on("stream", (stream: http2.ServerHttp2Stream) => {
       stream.respond({ ":status": 200, "content-type": "application/grpc" }, { waitForTrailers: true });
       stream.on("wantTrailers", () => stream.sendTrailers({ "grpc-status": "16", "grpc-message": "who are you" }));
       stream.once("data", () => stream.end());

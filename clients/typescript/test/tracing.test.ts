@@ -2,15 +2,15 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import { type Span, SpanStatusCode, trace } from "@opentelemetry/api";
-import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
+import { InMemorySpanExporter } from "@opentelemetry/sdk-trace";
+import { registerTracing } from "../conformance/register-tracing.js";
 import { Claimlock, type HeldLock } from "../src/index.js";
 import { Session } from "../src/transport/session.js";
 import { errorOf, fired, pause, service, until } from "./support.js";
 import { serve } from "./web/support.js";
 
 const exporter = new InMemorySpanExporter();
-const processor = new SimpleSpanProcessor(exporter);
-new NodeTracerProvider({ spanProcessors: [processor] }).register();
+const processor = registerTracing(exporter);
 const inRequest = <T>(work: (span: Span) => T) => trace.getTracer("test").startActiveSpan("request", work);
 
 test("the server span is the caller's child", async (t) => {

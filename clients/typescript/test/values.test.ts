@@ -189,7 +189,7 @@ describe("values of idempotent work", () => {
     });
   }
 
-  it("fingerprints a raw JSON number exactly", { skip: !("rawJSON" in JSON) }, async () => {
+  it("fingerprints a raw JSON number exactly", async () => {
     const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown };
     const key = unique("key");
     const request = (amount: string) => ({ key, json: new Map([["amount", rawJSON(amount)]]) });

@@ -80,9 +80,8 @@ export class Resumer implements AsyncDisposable {
   async #dispatch(): Promise<void> {
     const interval = Math.min(POLL_INTERVAL, ...Array.from(this.#functions.values(), ({ delay }) => delay));
     while (!this.#isStopping) {
-      const woken = new Promise<void>((resolve) => {
-        this.#wake = resolve;
-      });
+      const { promise: woken, resolve } = Promise.withResolvers<void>();
+      this.#wake = resolve;
       // After a slow poll, the next one starts at once.
       const nextPoll = now() + interval;
       await this.#startDue().catch((error) =>

@@ -4,12 +4,11 @@ import { StoredResponse } from "../types.js";
 import type { HeaderLine } from "./headers.js";
 
 const MAX_DECODED = 32 * 1024 * 1024;
-const DECODERS = new Map<string, typeof zlib.gunzip | undefined>([
-  ["gzip", zlib.gunzip],
-  ["deflate", zlib.inflate],
-  ["br", zlib.brotliDecompress],
-  // Missing from older versions of Node.js.
-  ["zstd", Reflect.get(zlib, "zstdDecompress")],
+const DECODERS = new Map<string, (body: Uint8Array, options: { maxOutputLength: number }) => Promise<Uint8Array>>([
+  ["gzip", promisify(zlib.gunzip)],
+  ["deflate", promisify(zlib.inflate)],
+  ["br", promisify(zlib.brotliDecompress)],
+  ["zstd", promisify(zlib.zstdDecompress)],
 ]);
 /** Headers that describe the encoded bytes. */
 const ENCODED_ONLY = /^(content-(encoding|length|md5|digest)|repr-digest|digest)$/i;
@@ -34,7 +33,7 @@ export async function negotiate(response: StoredResponse, acceptEncoding: readon
 
 async function decode(body: Uint8Array, coding: string): Promise<Uint8Array | undefined> {
   const decoder = DECODERS.get(coding);
-  return decoder && (await promisify(decoder)(body, { maxOutputLength: MAX_DECODED }).catch(() => undefined));
+  return decoder && (await decoder(body, { maxOutputLength: MAX_DECODED }).catch(() => undefined));
 }
 
 function accepts(acceptEncoding: readonly string[], coding: string): boolean {

@@ -241,9 +241,7 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): ResolvedOpti
   };
 }
 
-/** Node.js 20 does not know QUERY yet. */
-const KNOWN_METHODS = [...METHODS, "QUERY"];
-const WRITE_METHODS = KNOWN_METHODS.filter((method) => !["GET", "HEAD", "OPTIONS", "TRACE"].includes(method));
+const WRITE_METHODS = METHODS.filter((method) => !["GET", "HEAD", "OPTIONS", "TRACE"].includes(method));
 
 /** The options of a mark on one route. Only the mark's own `methods` can leave a write unprotected. */
 export function routeOptions<R>(inherited: Pick<CommonOptions<R>, "methods">, mark: object): IdempotencyOptions<R> {
@@ -252,7 +250,7 @@ export function routeOptions<R>(inherited: Pick<CommonOptions<R>, "methods">, ma
 
 export function readMethods(methods: Iterable<string> | undefined): ReadonlySet<string> {
   const names = Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase());
-  const unknown = names.find((name) => !KNOWN_METHODS.includes(name));
+  const unknown = names.find((name) => !METHODS.includes(name));
   if (unknown !== undefined) {
     throw new BadOptions(`methods has the unknown HTTP method ${JSON.stringify(unknown)}`);
   }

@@ -194,7 +194,7 @@ class Pipe {
     this.#to = to;
     this.#state = state;
     this.#lose = lose;
-    from.on("data", (chunk) => this.#enqueue(chunk));
+    from.on("data", (chunk: Buffer) => this.#enqueue(chunk));
     from.on("end", () => this.#enqueue(undefined));
     from.on("close", () => clearTimeout(this.#timer));
   }

@@ -238,7 +238,7 @@ export function parse(text: string): unknown {
 /** A digest of the output of {@link stringify} that ignores the order of keys. Changing it makes stored keys mismatch. */
 export function digest(text: string): Uint8Array {
   const sorted = JSON.parse(text, (_, value, context?: { source?: string }) => {
-    // A number from JSON.rawJSON may not survive parsing. Runtimes that have rawJSON also pass the source.
+    // A number from JSON.rawJSON may not survive parsing.
     if (typeof value === "number" && context?.source !== undefined && context.source !== String(value)) {
       return { [TAG]: "RawNumber", value: context.source };
     }

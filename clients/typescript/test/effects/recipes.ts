@@ -14,7 +14,7 @@ for (const name of ["package.json", "dist", "node_modules"]) {
 const page = readFileSync(join(PACKAGE, "docs/steps.md"), "utf8");
 for (const [, source = "", name] of page.matchAll(/^```ts\n(\/\/ (\S+)\.ts\n.*?)^```$/gms)) {
   const compiled = ts.transpile(source, {
-    target: ts.ScriptTarget.ES2022,
+    target: ts.ScriptTarget.ES2025,
     module: ts.ModuleKind.ES2022,
     experimentalDecorators: true,
   });

@@ -92,7 +92,7 @@ describe("README", () => {
       skipLibCheck: true,
     };
     writeFileSync(join(consumer, "tsconfig.json"), JSON.stringify({ compilerOptions, files: ["consumer.ts"] }));
-    await run(process.execPath, [join(PACKAGE, "node_modules/typescript/bin/tsc"), "-p", consumer]).catch((error) => {
+    await run(process.execPath, [join(PACKAGE, "node_modules/.bin/tsc"), "-p", consumer]).catch((error) => {
       assert.fail(`${error.stdout}`);
     });
   }

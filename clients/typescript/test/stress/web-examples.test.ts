@@ -25,7 +25,7 @@ async function checkTypes(folder: string): Promise<void> {
     include: ["*.ts"],
   };
   await writeFile(join(folder, "tsconfig.json"), JSON.stringify(config));
-  const failure = await run(process.execPath, [join(PACKAGE, "node_modules/typescript/bin/tsc"), "-p", folder]).then(
+  const failure = await run(process.execPath, [join(PACKAGE, "node_modules/.bin/tsc"), "-p", folder]).then(
     () => "",
     (error: { stdout: string }) => error.stdout,
   );

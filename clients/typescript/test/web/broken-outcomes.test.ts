@@ -71,7 +71,7 @@ test("a failed restore never fails open", async (t) => {
 
 test("an unknown outcome never fails open", async (t) => {
   const service = http2.createServer();
-  service.on("stream", (stream) => {
+  service.on("stream", (stream: http2.ServerHttp2Stream) => {
     stream.on("error", () => {});
     stream.resume();
     stream.on("end", () => {

@@ -13,7 +13,7 @@ import { fastifyListener, listen, nestListener } from "./adapters.js";
 import { extractExamples } from "./examples.js";
 import { world } from "./support.js";
 
-const compilerOptions = { target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.ES2022, experimentalDecorators: true };
+const compilerOptions = { target: ts.ScriptTarget.ES2025, module: ts.ModuleKind.ES2022, experimentalDecorators: true };
 const directory = await extractExamples("js", (source) => ts.transpile(source, compilerOptions));
 const example = (section: string) => import(join(directory, `${section}.js`));
 const here = world();
