@@ -84,7 +84,7 @@ export async function* observe(context: Context, name: string, options: ObserveO
   const report = reporter(name, options);
   let known: bigint | undefined;
   const poll = (signal: AbortSignal) => watch(context, name, { signal, onOutage: report }, known);
-  for (let failures = 0; ; ) {
+  for (let failures = 0; ;) {
     const leader = await attempt(context, options.signal, report, poll);
     failures = leader === undefined ? failures + 1 : 0;
     if (leader !== undefined && (leader?.fencingToken ?? 0n) !== known) {

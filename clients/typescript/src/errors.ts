@@ -111,14 +111,7 @@ export class Cancelled extends ClaimlockError {
  * - `UNKNOWN`: a reason that this client version does not recognise.
  */
 export type LossReason =
-  | "NOT_FOUND"
-  | "TAKEN_OVER"
-  | "RELEASED"
-  | "FORCED"
-  | "COMPLETED"
-  | "LEASE_OVER"
-  | "NOT_RENEWED"
-  | "UNKNOWN";
+  "NOT_FOUND" | "TAKEN_OVER" | "RELEASED" | "FORCED" | "COMPLETED" | "LEASE_OVER" | "NOT_RENEWED" | "UNKNOWN";
 
 /** A claim or lock is no longer held. Stop the work: another holder may be running it. */
 export class LeaseLost extends ClaimlockError {

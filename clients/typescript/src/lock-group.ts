@@ -75,7 +75,7 @@ async function acquireMembers(context: Context, members: readonly Member[], opti
 /** Keeps a fixed lock while the rest of its group is awaited. Its signal reports a loss. Rejects once `finished` aborts. */
 async function renewUntil(finished: Cancellation, lock: AcquiredLock): Promise<void> {
   const interval = lock.grant.renewer.lease / 3;
-  for (let last = now(); ; ) {
+  for (let last = now(); ;) {
     await sleep(last + interval - now(), finished);
     last = now();
     await lock.renew(undefined, { signal: finished }).catch(() => {});

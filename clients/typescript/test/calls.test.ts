@@ -25,7 +25,7 @@ describe("retry backoff", () => {
   it("stops at the deadline", () => {
     const pauses = new Backoff();
     let left = 10_000;
-    for (let pause = pauses.next(undefined, left, 2000); pause !== undefined; ) {
+    for (let pause = pauses.next(undefined, left, 2000); pause !== undefined;) {
       assert(pause <= left / 2);
       left -= pause + 0.5;
       pause = pauses.next(undefined, left, 2000);
@@ -37,7 +37,7 @@ describe("retry backoff", () => {
   /** How long an unavailable server is retried if each attempt takes `lasting` ms. */
   const triedFor = (waits: number, lasting: number, failure = unreachable) => {
     const tries = new RetryBudget(10_000, waits + 10_000, waits > 0, 0);
-    for (let at = 0; ; ) {
+    for (let at = 0; ;) {
       const tried = at;
       at += lasting;
       const pause = tries.pause(tried, at, failure);

@@ -12,9 +12,7 @@ import type { SqlExecutor } from "./types.js";
 const RECORD_TIMEOUT = 10_000;
 
 export type Intent =
-  | Replay
-  | { action: "run"; tries: number }
-  | { action: "recover"; tries: number; may_rerun: boolean };
+  Replay | { action: "run"; tries: number } | { action: "recover"; tries: number; may_rerun: boolean };
 
 interface InvocationContext {
   readonly id: string;

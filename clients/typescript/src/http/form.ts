@@ -60,7 +60,7 @@ export class FormHasher {
 
   feed(chunk: Uint8Array): void {
     this.#pending = Buffer.concat([this.#pending, chunk]);
-    for (let previous = ""; previous !== this.#state; ) {
+    for (let previous = ""; previous !== this.#state;) {
       previous = this.#state;
       if (this.#state === "content") {
         this.#readContent();
