@@ -35,7 +35,9 @@ async function order(c: Context<Env>): Promise<Response> {
   const isWhole = body === undefined || typeof body === "string" || body instanceof Buffer;
   return new Response(isWhole ? body : Readable.toWeb(Readable.from(body, { objectMode: false })), {
     status,
-    headers: Object.entries(headers).flatMap(([name, values]) => [values].flat().map((value) => [name, value])),
+    headers: Object.entries(headers).flatMap(([name, values]) =>
+      [values].flat().map((value): [string, string] => [name, value]),
+    ),
   });
 }
 

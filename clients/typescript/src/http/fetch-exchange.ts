@@ -28,8 +28,6 @@ export interface FetchExchange<R> extends Pick<IncomingRequest, "isRouted"> {
 export const handles = shared("fetchHandles", new WeakMap<object, IdempotencyHandle>());
 /** Set only while the handler runs: a later call with the same `Request` is a retry, not an inner layer. */
 const executions = shared("fetchExecutions", new WeakMap<object, OuterExecution>());
-/** Keeps each clone alive as long as its request: some versions of Node.js cancel the original's body when a clone is collected. */
-const clones = new WeakMap<Request, Request[]>();
 const FROM_HANDLER = { isRequestTruncated: false, isFromHandler: true };
 /** "Client closed request". Only access logs see it. */
 const CLIENT_GONE = 499;
@@ -80,7 +78,7 @@ export async function protectFetch<R extends object>(guard: Guard<R>, exchange: 
 }
 
 async function readContent<R>({ raw, cachedBody }: FetchExchange<R>, limit: number): Promise<Content> {
-  const source = raw.bodyUsed ? await cachedBody?.().catch(() => undefined) : cloneOf(raw);
+  const source = raw.bodyUsed ? await cachedBody?.().catch(() => undefined) : raw.clone();
   if (source === undefined) {
     throw new BodyConsumed();
   }
@@ -97,19 +95,13 @@ async function readContent<R>({ raw, cachedBody }: FetchExchange<R>, limit: numb
   return reader.content();
 }
 
-function cloneOf(request: Request): Request {
-  const clone = request.clone();
-  clones.set(request, [...(clones.get(request) ?? []), clone]);
-  return clone;
-}
-
 type Reader = ReadableStreamDefaultReader<Uint8Array>;
 
 /** Buffers a stream. `rest` is set if it is longer than the limit. */
 async function readUpTo(stream: ReadableStream | null, limit: number): Promise<{ chunks: Buffer[]; rest?: Reader }> {
   const reader: Reader | undefined = stream?.getReader();
   const chunks: Buffer[] = [];
-  for (let size = 0; size <= limit; ) {
+  for (let size = 0; size <= limit;) {
     const chunk = reader && (await nextChunk(reader));
     if (chunk === undefined) {
       return { chunks };

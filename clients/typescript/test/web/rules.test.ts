@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { test } from "node:test";
-import { brotliCompressSync, deflateSync, gzipSync } from "node:zlib";
+import { brotliCompressSync, deflateSync, gzipSync, zstdCompressSync } from "node:zlib";
 import { negotiate } from "../../src/http/encoding.js";
 import { FormHasher, sha256 } from "../../src/http/form.js";
 import { problem } from "../../src/http/problem.js";
@@ -39,6 +39,9 @@ test("decodes a replay only if needed", async () => {
     ["gzip", gzip, [], "Origin, Accept-Encoding", true],
     ["deflate", deflateSync("text"), ["gzip"], "", true],
     ["gzip, br", brotliCompressSync(gzip), ["gzip"], "", true],
+    ["zstd", zstdCompressSync("text"), ["gzip"], "", true],
+    ["zstd", zstdCompressSync("text").subarray(0, -1), ["gzip"], "", false],
+    ["zstd", zstdCompressSync(Buffer.alloc(33 << 20)), ["gzip"], "", false],
     ["unknown", gzip, ["identity"], "", false],
     ["gzip", gzip.subarray(0, 12), ["identity"], "", false],
     ["gzip", gzipSync(Buffer.alloc(33 << 20)), ["identity"], "", false],
