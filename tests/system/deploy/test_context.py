@@ -8,6 +8,7 @@ import pytest
 from support import ROOT
 
 TARGET = ROOT / "target/debug"
+BUILD = TARGET / "build"
 PATTERNS = [line for line in (ROOT / ".dockerignore").read_text().splitlines() if line and not line.startswith("#")]
 
 
@@ -17,17 +18,17 @@ def is_admitted(path: Path, patterns: list[str]) -> bool:
     for pattern in patterns:
         assert "**" not in pattern, "this check does not support **"
         parts = Path(pattern.lstrip("!/")).parts
-        if len(parts) <= len(path.parts) and all(map(fnmatchcase, path.parts, parts)):
+        if len(parts) <= len(path.parts) and all(map(fnmatchcase, path.parts, parts, strict=False)):
             admitted = pattern.startswith("!")
     return admitted
 
 
 def newest(pattern: str, containing: str) -> str:
     """The text of the newest matching file, because Cargo keeps those of earlier builds and of Clippy."""
-    for file in sorted(TARGET.glob(pattern), key=lambda file: -file.stat().st_mtime):
+    for file in sorted(BUILD.glob(pattern), key=lambda file: -file.stat().st_mtime):
         if containing in (text := file.read_text()) and "clippy.toml" not in text:
             return text
-    raise AssertionError(f"no {pattern} in {TARGET}; run `cargo build` first")
+    raise AssertionError(f"no {pattern} in {BUILD}; run `cargo build` first")
 
 
 @pytest.fixture(scope="module")
@@ -39,14 +40,14 @@ def inputs() -> set[Path]:
         names += [f"{member}/Cargo.toml", f"{member}/src/lib.rs", f"{member}/src/main.rs"]
     # Dependency files list each source as a rule of its own. Those of test builds name no .rlib.
     for pattern, containing in [
-        ("deps/claimlock-*.d", "src/main.rs"),
-        ("deps/claimlock-*.d", ".rlib:"),
-        ("deps/claimlock_client-*.d", ".rlib:"),
-        *((f"deps/claimlock_{crate.name}-*.d", ".rlib:") for crate in (ROOT / "crates").iterdir()),
-        ("build/claimlock-*/build_script_build-*.d", "build.rs"),
+        ("claimlock/*/out/claimlock.d", "src/main.rs"),
+        ("claimlock/*/out/claimlock-*.d", ".rlib:"),
+        ("claimlock-client/*/out/claimlock_client-*.d", ".rlib:"),
+        *((f"claimlock-{crate.name}/*/out/*.d", ".rlib:") for crate in (ROOT / "crates").iterdir()),
+        ("claimlock/*/out/build_script_build.d", "build.rs"),
     ]:
         names += re.findall(r"^(.+):$", newest(pattern, containing), re.MULTILINE)
-    names += re.findall(r"rerun-if-changed=(.+)", newest("build/claimlock-*/output", "rerun-if-changed"))
+    names += re.findall(r"rerun-if-changed=(.+)", newest("claimlock/*/run/stdout", "rerun-if-changed"))
 
     paths = {(ROOT / name).resolve() for name in names}
     paths |= {file for path in paths for file in path.rglob("*")}
