@@ -1,7 +1,5 @@
 """Bare steps, or the same steps in a resumable function."""
 
-from __future__ import annotations
-
 import shop
 
 import claimlock

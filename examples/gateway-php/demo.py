@@ -3,8 +3,6 @@
 $ python3 gateway-php/demo.py
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -7,12 +7,11 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from harness import free_port, until
 
 ROOT = Path(__file__).parents[2]
-T = TypeVar("T")
 
 
 def attempt(*argv: str | Path, input: str = "", **options: Any) -> subprocess.CompletedProcess[str]:
@@ -26,7 +25,7 @@ def run(*argv: str | Path, **options: Any) -> str:
     return result.stdout
 
 
-def eventually(what: str, check: Callable[[], T]) -> T:
+def eventually[T](what: str, check: Callable[[], T]) -> T:
     return until(check, what=what, within=120)
 
 
@@ -44,7 +43,7 @@ class Daemon:
     def log(self) -> str:
         return self._log.read_text(errors="replace")
 
-    def wait_for(self, what: str, check: Callable[[], T]) -> T:
+    def wait_for[T](self, what: str, check: Callable[[], T]) -> T:
         def while_running() -> T:
             assert self.process.poll() is None, f"exited before {what}:\n{self.log[-4000:]}"
             return check()

@@ -15,8 +15,6 @@ alternates between the applications for SECONDS in total. It prints each variant
 median CPU time of its application per request, in microseconds: {"bare": 250, ..., "cpu": {"bare": 180, ...}}
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

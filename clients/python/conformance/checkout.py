@@ -1,7 +1,5 @@
 """The checkout service of tests/system/effects/README.md, on FastAPI and psycopg."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

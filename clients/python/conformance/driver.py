@@ -3,8 +3,6 @@
 ``--mode sync`` drives :class:`claimlock.Claimlock`, and ``--mode async`` drives :class:`claimlock.AsyncClaimlock`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

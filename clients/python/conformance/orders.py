@@ -1,7 +1,5 @@
 """Framework-independent logic and state of the conformance suite's order service."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The conformance suite's order service on Django, served by gunicorn, or by uvicorn with `--asgi`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

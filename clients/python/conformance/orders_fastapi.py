@@ -3,8 +3,6 @@
 It uses the ASGI middleware, or with `--routes`, `idempotent_route` on every route.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 It uses the view decorator, or with `--wsgi`, the WSGI middleware.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Serves an order service on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -17,7 +15,7 @@ def timed_asgi(app: Any) -> Any:
     async def serve(scope: Any, receive: Any, send: Any) -> None:
         try:
             await asyncio.wait_for(app(scope, receive, send), TIMEOUT if scope.get("path") == TIMED else None)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             await Response(status_code=503)(scope, receive, send)
 
     return serve
@@ -34,7 +32,7 @@ def timed_wsgi(app: Any) -> Any:
             return app(environ, start_response)
         try:
             response = threads.submit(Response.from_app, app, environ, buffered=True).result(TIMEOUT)
-        except futures.TimeoutError:
+        except TimeoutError:
             response = Response(status=503)
         return response(environ, start_response)
 

@@ -1,7 +1,5 @@
 """Tasks for the worker of test_celery.py. Their runs are recorded in the broker's Redis."""
 
-from __future__ import annotations
-
 import os
 import time
 from decimal import Decimal

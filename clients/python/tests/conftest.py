@@ -1,7 +1,5 @@
 """Tests use a real server: ``CLAIMLOCK_BIN``, or the binary built in this repository."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

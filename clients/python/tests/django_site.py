@@ -1,7 +1,5 @@
 """The URLs and views of test_django.py."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

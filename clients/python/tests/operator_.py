@@ -1,16 +1,11 @@
 """Operator actions for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import grpc
 
 from claimlock.testing import Service
 from claimlock.v1 import admin_pb2, admin_pb2_grpc
-
-T = TypeVar("T")
 
 
 def force_release(service: Service, resource: str) -> None:
@@ -45,6 +40,6 @@ def _lock(service: Service, resource: str) -> admin_pb2.LockInfo:
     return _ask(service, lambda admin: admin.GetLock(request, timeout=10)).lock
 
 
-def _ask(service: Service, ask: Callable[[admin_pb2_grpc.AdminServiceStub], T]) -> T:
+def _ask[T](service: Service, ask: Callable[[admin_pb2_grpc.AdminServiceStub], T]) -> T:
     with grpc.insecure_channel(service.grpc_addr) as channel:
         return ask(admin_pb2_grpc.AdminServiceStub(channel))

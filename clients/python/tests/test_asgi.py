@@ -1,7 +1,5 @@
 """ASGI middleware behaviour that the HTTP suite does not cover."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

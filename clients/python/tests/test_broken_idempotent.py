@@ -1,7 +1,5 @@
 """Finished work whose result cannot be stored."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

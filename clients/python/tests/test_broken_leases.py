@@ -1,7 +1,5 @@
 """Lease expiry that the renewal loop has not yet reported."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

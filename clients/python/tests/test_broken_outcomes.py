@@ -1,7 +1,5 @@
 """How the middleware handles rare or invalid server responses."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

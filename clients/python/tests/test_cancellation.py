@@ -1,7 +1,5 @@
 """A cancelled caller's grants are released."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

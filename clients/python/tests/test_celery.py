@@ -1,7 +1,5 @@
 """Celery tasks in real workers, on a real broker."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

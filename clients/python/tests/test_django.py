@@ -1,7 +1,5 @@
 """Django middleware behaviour that the HTTP suite does not cover."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Django and REST framework views are claimed after their access checks, under WSGI and ASGI."""
 
-from __future__ import annotations
-
 from . import django_setup  # noqa: F401
 
 # isort: split

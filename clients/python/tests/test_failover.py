@@ -1,7 +1,5 @@
 """Name resolution and channel replacement. The conformance suite covers failover between real servers."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Fixed leases and hashed names in Python. The rules that all clients share are conformance cases."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

@@ -1,7 +1,5 @@
 """Flask decorator behaviour that the HTTP suite does not cover."""
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 from typing import Any

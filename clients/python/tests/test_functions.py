@@ -1,7 +1,5 @@
 """Decorators for any function."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterator
@@ -24,6 +22,15 @@ from claimlock import (
     locked,
 )
 from claimlock.testing import Service
+
+
+def test_annotations_may_name_undefined_types(claimlock_client: Claimlock, name: str) -> None:
+    @idempotent(name + "-{order}", client=claimlock_client)
+    @locked(name + "-{order}", client=claimlock_client)
+    def charge(order: OrderId) -> Receipt:  # noqa: F821
+        return order
+
+    assert charge("a") == "a"
 
 
 def test_runs_once_per_key(claimlock_client: Claimlock, name: str) -> None:

@@ -1,7 +1,5 @@
 """Scopes, form fingerprints and replay encodings."""
 
-from __future__ import annotations
-
 import gzip
 import zlib
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Middleware rules that need no server."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Running work once and replaying its result."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """The test kit itself."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import socket

@@ -1,7 +1,5 @@
 """Finished work is not repeated if its caller is cancelled before the result is stored."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal
@@ -64,7 +62,7 @@ def test_cancel_during_complete(claimlock_proxy: Proxy, claimlock_client: Claiml
         async with AsyncClaimlock(claimlock_proxy.endpoint, call_timeout=60, pipeline=pipeline) as client:
             charging = asyncio.ensure_future(client.idempotent(Request(name), charge))
             await charged.wait()
-            with pytest.raises(asyncio.TimeoutError):
+            with pytest.raises(TimeoutError):
                 await asyncio.wait_for(charging, 0.3)
             claimlock_proxy.pass_on()
             response = await asyncio.to_thread(replayed, claimlock_client, name)

@@ -1,7 +1,5 @@
 """Repeated operations leak no resources."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Lease renewal under faults, and timely reporting of losses."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Locks: acquired, waited for, held in blocks, and released."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys
@@ -145,7 +143,7 @@ def test_loss_cancels_task(claimlock_service: Service, async_claimlock_client: A
         await asyncio.sleep(0)
         task = asyncio.current_task()
         assert task is not None
-        assert not hasattr(task, "cancelling") or task.cancelling() == 0  # type: ignore[attr-defined]
+        assert task.cancelling() == 0
 
     began = time.monotonic()
     asyncio.run(main())

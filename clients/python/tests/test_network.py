@@ -1,7 +1,5 @@
 """Network and server failures."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Short requests do no avoidable work, and reusing grpc's polling thread delays nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

@@ -1,7 +1,5 @@
 """Pipelined calls. The conformance suite runs in both modes, and checks that they behave like unary calls."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

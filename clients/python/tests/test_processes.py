@@ -1,7 +1,5 @@
 """Forks and process exit. Each test runs in a separate process."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

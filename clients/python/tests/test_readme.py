@@ -1,7 +1,5 @@
 """Runs the code in the client's README and docs/tasks.md."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The in-memory steps of the test kit."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Resumable functions on each driver, and the guide's recipes. The shared rules are tested in tests/system/effects."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
@@ -228,7 +226,7 @@ async def test_resume_keeps_a_live_connection(postgres, db, name, kind, monkeypa
 def test_exit_waits_for_the_resumer_within_its_limit(interrupted, postgres, db, name):
     program = """
 import atexit, claimlock, psycopg_pool, sys, threading, time
-def refuse(*_): raise RuntimeError("Python 3.12 starts no thread at exit")
+def refuse(*_): raise RuntimeError("can't start new thread")
 pool, both = psycopg_pool.ConnectionPool(sys.argv[1], open=True), threading.Barrier(3)
 def function(steps, _):
     both.wait()
@@ -309,7 +307,7 @@ async def test_async_steps_are_coroutine_functions(method):
         return inspect.iscoroutinefunction(step), step.__name__
 
     assert (await rehearse(Resumable("f", function), None)).result == (True, method)
-    assert asyncio.iscoroutinefunction(getattr(create_autospec(AsyncSteps, instance=True), method))
+    assert inspect.iscoroutinefunction(getattr(create_autospec(AsyncSteps, instance=True), method))
 
 
 @pytest.mark.parametrize("base", ["dataclass", "pydantic"])

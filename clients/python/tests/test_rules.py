@@ -1,7 +1,5 @@
 """Retry and lease rules, with stubbed responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -193,7 +191,7 @@ def test_broken_stream_needs_new_renewal(again: bool) -> None:
         answer.set()
         try:
             lost = await kept.lost(LEASE * 6)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             assert again
         else:
             assert not again
@@ -270,7 +268,7 @@ def test_own_completion_is_not_a_loss() -> None:
 
     async def main() -> None:
         kept = Kept(renew, OnExpiry.KEEP_RENEWING)
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await kept.lost(LEASE * 10)
         assert (len(kept.renewals), kept.loss.loss, kept.loss.is_completed) == (1, None, True)
 

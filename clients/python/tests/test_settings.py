@@ -1,7 +1,5 @@
 """Connection settings from code and from the environment."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

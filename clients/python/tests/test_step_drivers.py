@@ -1,7 +1,5 @@
 """once, call_once and fence on each real driver. The shared rules are tested in tests/system/effects."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sqlite3

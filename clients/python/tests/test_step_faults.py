@@ -1,7 +1,5 @@
 """call_once on each kind of pool and connection, under starvation, interruptions and failed writes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal
@@ -73,7 +71,7 @@ async def opened(kind, url, limit=30, check=False):
             await resolve(engine.dispose())
         case "async asyncpg pool" | "async executor":
             async with asyncpg.create_pool(url, min_size=0, max_size=1) as pool:
-                yield AsyncpgExecutor(pool) if kind == "async executor" else pool, pool.acquire, asyncio.TimeoutError
+                yield AsyncpgExecutor(pool) if kind == "async executor" else pool, pool.acquire, TimeoutError
         case "psycopg" | "async psycopg" | "async asyncpg":
             cls = psycopg.Connection if kind == "psycopg" else psycopg.AsyncConnection
             connection = await resolve(asyncpg.connect(url) if "asyncpg" in kind else cls.connect(url, autocommit=True))

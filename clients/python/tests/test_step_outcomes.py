@@ -1,7 +1,5 @@
 """No integration stores a response over an unresolved step."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from contextlib import suppress

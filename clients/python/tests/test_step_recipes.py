@@ -1,7 +1,5 @@
 """Runs the recipes of docs/steps.md against the shared table of provider replies, and the real migration tools."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """once under an ORM that routes statements to several connections."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -56,7 +56,7 @@ class Shop:
             asyncio.get_running_loop().call_soon(self.resume.set)
         try:
             return await asyncio.wait_for(task, None if is_retry else 0)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return fallback
 
 

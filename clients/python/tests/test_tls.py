@@ -1,7 +1,5 @@
 """TLS and mutual TLS."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """W3C trace context propagation, and the spans of lost leases."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """Arguments, results and call spellings under the function and Celery decorators."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import functools
@@ -14,7 +12,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, make_dataclass
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from ipaddress import ip_address
@@ -99,7 +97,7 @@ def protect(request: pytest.FixtureRequest, task: Protect, claimlock_client: Cla
         (UUID(int=1), UUID(int=2)),
         (datetime(2025, 10, 26, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1), datetime(2025, 10, 26, 2, 30)),
         (date(2025, 1, 1), datetime(2025, 1, 1)),
-        (time(1, tzinfo=timezone.utc), time(1)),
+        (time(1, tzinfo=UTC), time(1)),
         (timedelta(days=-1, microseconds=1), timedelta(days=-1)),
         (Currency.EUR, Currency.USD),
         ({State.PAID: State.DUE}, {State.PAID: State.PAID}),
@@ -134,7 +132,7 @@ def test_argument_and_result_types(protect: Protect, value: object, other: objec
     ("value", "same", "other"),
     [
         (Decimal(10), Decimal("10.00"), Decimal(1)),
-        (datetime(2025, 1, 1, tzinfo=timezone.utc), datetime.fromisoformat("2025-01-01T01:00+01:00"), None),
+        (datetime(2025, 1, 1, tzinfo=UTC), datetime.fromisoformat("2025-01-01T01:00+01:00"), None),
         ({"a": {0, 8}, "b": (1,)}, {"b": [1.0], "a": {8, 0}}, {"a": {0}, "b": (1,)}),
         (MultiDict({"a": [1, 2]}), MultiDict({"a": [1, 2]}), MultiDict({"a": [1, 3]})),
         (pydantic.SecretStr("a"), pydantic.SecretStr("a"), pydantic.SecretStr("b")),

@@ -1,7 +1,5 @@
 """Runs the code in docs/web.md. The Django section runs in test_django_auth.py."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The WSGI middleware, and through it the nesting, fail-open and error rules that all adapters share."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 from wsgiref.validate import validator

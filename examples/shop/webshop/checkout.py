@@ -7,7 +7,7 @@ import json
 import logging
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Literal, Protocol, TypedDict, TypeVar
+from typing import Literal, Protocol, TypedDict
 
 from django.db import connection, transaction
 from django.db.models import F
@@ -18,7 +18,6 @@ from claimlock import NOT_FOUND, Claimlock, ClaimlockError, Request, Resumable, 
 
 from .models import REPLACEABLE, Order, Payment, Stock
 
-T = TypeVar("T")
 ProviderStatus = Literal["unpaid", "needs_action", "needs_days", "processing", "paid", "canceled", "refunded"]
 # The statuses in which a payment can be cancelled, each with the age at which the check does so.
 EXPIRY = {"unpaid": timedelta(days=1), "needs_action": timedelta(days=1), "needs_days": timedelta(days=14)}
@@ -185,13 +184,13 @@ def refuse_transaction() -> None:
         raise UsageError("call the checkout outside any transaction; under ATOMIC_REQUESTS, use non_atomic_requests")
 
 
-def write(steps: Steps, name: str, work: Callable[[], T], results: tuple[T, ...]) -> T:
+def write[T](steps: Steps, name: str, work: Callable[[], T], results: tuple[T, ...]) -> T:
     """Commits the ORM's writes in `work` together with the step's record. Another database would not be protected."""
     with transaction.atomic():
         return checked(steps.once(connection, name, lambda _: work()), results)
 
 
-def checked(result: T, known: tuple[T, ...]) -> T:
+def checked[T](result: T, known: tuple[T, ...]) -> T:
     """A stored result may come from other code, or from an operator. An unknown one must not end the function."""
     if result not in known:
         raise UsageError(f"a step has the result {result!r}, but this code knows only {known}")

@@ -1,7 +1,5 @@
 """The tables of schema.sql. If Django's migrations create yours, keep both unique constraints, and the view."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from django.db import models

@@ -87,7 +87,7 @@ def webhook(request: HttpRequest) -> HttpResponse:
     """An event only says which payment to read, so events may be repeated, reordered or lost."""
     try:
         event = stripe.Webhook.construct_event(request.body, request.headers.get("Stripe-Signature"), WEBHOOK_SECRET)
-    except (ValueError, stripe.SignatureVerificationError):
+    except ValueError, stripe.SignatureVerificationError:
         return HttpResponseBadRequest("The signature or the body is invalid.")
     if event.type.startswith("payment_intent."):
         checkout().settle(event.data.object["id"])

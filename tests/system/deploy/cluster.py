@@ -23,7 +23,7 @@ class Cluster:
     def kubectl(self, *arguments: str | Path, input: str = "") -> str:
         return run("kubectl", *arguments, input=input, env=self.env)
 
-    def namespace(self) -> "Namespace":
+    def namespace(self) -> Namespace:
         """Creates a namespace that enforces the `restricted` Pod Security Standard."""
         name = f"test-{secrets.token_hex(4)}"
         self.kubectl("create", "namespace", name)

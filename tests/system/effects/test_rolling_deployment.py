@@ -26,7 +26,7 @@ def test_retry_reaches_the_other_version(shop, key, language, killed):
     assert first.retry("warm-up").status_code == 201
     resumer = start_new_worker(shop)
     keys = [f"{point}-{key}" for point in POINTS]
-    holds = list(map(shop.provider.hold, keys, POINTS))
+    holds = list(map(shop.provider.hold, keys, POINTS, strict=True))
     with ThreadPoolExecutor(len(keys)) as threads:
         for key in keys:
             threads.submit(first.post, key, **first_options)

@@ -1,7 +1,5 @@
 """Claimlock client: idempotency keys and distributed locks."""
 
-from __future__ import annotations
-
 from . import outcome
 from .aio import AsyncClaim, AsyncClaimlock, AsyncHeldLock, AsyncLockGroup, AsyncTerm
 from .client import Claim, Claimlock, HeldLock, LockGroup, Term

@@ -4,11 +4,9 @@ I/O runs on a background thread, so leases are renewed while the application's e
 share a client. Cancelling a task cancels its call and rolls back any undelivered grant in the background.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from . import outcome
 from ._core import election, group
@@ -25,15 +23,9 @@ from .settings import Settings
 from .signals import AsyncLossSignal
 from .steps import NotFound
 from .v1 import coordination_pb2 as pb
-
-if TYPE_CHECKING:
-    from .client import Claimlock
+lazy from .client import Claimlock
 
 __all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "AsyncLockGroup", "AsyncTerm", "LockContext"]
-
-T = TypeVar("T")
-Tx = TypeVar("Tx")
-H = TypeVar("H", "AsyncHeldLock", "AsyncLockGroup")
 
 
 class AsyncClaimlock:
@@ -106,7 +98,7 @@ class AsyncClaimlock:
             outcome.Claimed(AsyncClaim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
         )
 
-    async def idempotent(
+    async def idempotent[T](
         self,
         request: Request,
         work: Callable[[AsyncClaim], Awaitable[T]],
@@ -122,7 +114,7 @@ class AsyncClaimlock:
         deferred.check_function(work, allow_async=True)
         return await self._finish(await self.begin(request), request, work, store_as, restore)
 
-    async def _finish(
+    async def _finish[T](
         self,
         attempt: outcome.Attempt[AsyncClaim],
         request: Request,
@@ -260,7 +252,7 @@ class AsyncClaimlock:
 
         return _Acquisition(held)
 
-    async def lead(
+    async def lead[T](
         self,
         name: str,
         work: Callable[[int], Awaitable[T]],
@@ -412,14 +404,14 @@ class AsyncClaim:
         """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
         return self._claim.reference(name)
 
-    async def once(
+    async def once[Tx, T](
         self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
     ) -> T:
         """Commits the writes of ``work(tx)`` at most once; see :meth:`claimlock.Claim.once`."""
         step = steps.Step(self._ref, name, is_async=True)
         return cast(T, await step.once(tx, work, idle_timeout))
 
-    async def call_once(
+    async def call_once[T](
         self,
         db: object,
         name: str,
@@ -588,7 +580,7 @@ class AsyncLockGroup(group.GroupHandle):
         return False
 
 
-class _Acquisition(Generic[H]):
+class _Acquisition[H: (AsyncHeldLock, AsyncLockGroup)]:
     """A pending lock acquisition. Await it, or use it with ``async with``."""
 
     def __init__(self, acquire: Callable[[], Awaitable[H]]) -> None:

@@ -5,11 +5,8 @@
 ``request.state.idempotency`` holds the request's claim: an ``AsyncHandle``, or None if it has none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-
-from typing_extensions import Unpack
+from typing import Unpack
 
 from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, asgi_guard
 from .http.asgi_request import ASGIApp, Receive, Request, Scope, Send, is_routed, route_path

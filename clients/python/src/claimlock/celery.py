@@ -8,19 +8,18 @@
 ... def settle(account: str) -> None: ...
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import itertools
 import json
 import logging
 import secrets
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, cast
+from typing import Any, Literal, NoReturn, cast
 
 from celery import Task, current_task
 from celery.exceptions import Ignore, Retry, TaskPredicate
@@ -43,8 +42,6 @@ from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, O
 
 __all__ = ["Postponed", "Skipped", "current_claim", "current_lock", "idempotent_task", "locked_task"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAX_SPELLINGS = 64
 """Bounds the Claim calls that one mismatch costs."""
@@ -74,7 +71,7 @@ def current_lock() -> HeldLock | None:
     return _lock.get()
 
 
-def idempotent_task(
+def idempotent_task[**P, T](
     *,
     on_lease_over: LeaseOverPolicy,
     key: Text | None = None,
@@ -169,7 +166,7 @@ def idempotent_task(
     return decorate
 
 
-def locked_task(
+def locked_task[**P, T](
     resource: Text,
     *,
     held: Literal["retry", "skip"] = "retry",
@@ -266,10 +263,10 @@ class _TaskCall(Call):
         """Passes the arguments as they were sent or, if the function cannot take that, in another spelling."""
         try:
             return callback(*self.message[0], **self.message[1])
-        except (TypeError, LookupError):
+        except TypeError, LookupError:
             own = list(self._parameters)
             with suppress(ValueError):  # Built-ins such as str have no signature.
-                declared = inspect.signature(callback).parameters.values()
+                declared = inspect.signature(callback, annotation_format=Format.FORWARDREF).parameters.values()
                 names = [p.name for p in declared if p.kind <= p.POSITIONAL_OR_KEYWORD]
                 if any(name in own and own.index(name) != i for i, name in enumerate(names, self.receivers)):
                     raise  # Its result would depend on the spelling.

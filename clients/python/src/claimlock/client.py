@@ -1,14 +1,12 @@
 """The synchronous client. For asyncio, see :mod:`claimlock.aio`."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from dataclasses import replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from . import outcome
 from ._core import election, group
@@ -25,14 +23,9 @@ from .settings import Settings
 from .signals import LossSignal
 from .steps import NotFound
 from .v1 import coordination_pb2 as pb
-
-if TYPE_CHECKING:
-    from .aio import AsyncClaimlock
+lazy from .aio import AsyncClaimlock
 
 __all__ = ["Claim", "Claimlock", "HeldLock", "LockGroup", "Term"]
-
-T = TypeVar("T")
-Tx = TypeVar("Tx")
 
 
 class Claimlock:
@@ -118,7 +111,7 @@ class Claimlock:
             return outcome.Replay(uncommitted.response)
         return outcome.Claimed(Claim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
 
-    def idempotent(
+    def idempotent[T](
         self,
         request: Request,
         work: Callable[[Claim], T],
@@ -153,7 +146,7 @@ class Claimlock:
         deferred.check_function(work, allow_async=False)
         return self._finish(self.begin(request), request, work, store_as, restore, None, transactional)
 
-    def _finish(
+    def _finish[T](
         self,
         attempt: outcome.Attempt[Claim],
         request: Request,
@@ -306,7 +299,7 @@ class Claimlock:
         locks = group.requests(resources, options)
         return LockGroup(self._core, self._core.run(lambda: group.acquire(self._core, locks, wait)))
 
-    def lead(
+    def lead[T](
         self,
         name: str,
         work: Callable[[int, threading.Event], T],
@@ -483,7 +476,7 @@ class Claim:
         """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
         return self._claim.reference(name)
 
-    def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
+    def once[Tx, T](self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
         """Commits the writes of ``work(tx)`` at most once per key and name. Every attempt gets the same result.
 
         ``tx`` is an open PostgreSQL transaction: a psycopg or asyncpg connection, a SQLAlchemy session or connection,
@@ -505,7 +498,7 @@ class Claim:
         step = steps.Step(self._ref, name, is_async=False)
         return cast(T, block(step.once(tx, work, idle_timeout)))
 
-    def call_once(
+    def call_once[T](
         self,
         db: object,
         name: str,

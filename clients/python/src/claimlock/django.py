@@ -6,14 +6,12 @@
 ``request.idempotency`` holds the request's claim: a ``Handle``, or None if it has none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.conf import settings as django_settings
@@ -24,7 +22,6 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.urls import Resolver404, resolve
 from django.utils.module_loading import import_string
-from typing_extensions import Unpack
 
 from .http.client_adapter import run
 from .http.django_exchange import Exchange
@@ -48,7 +45,6 @@ from .request import OnLeaseOver
 
 __all__ = ["Handle", "IdempotencyMiddleware", "idempotent", "not_idempotent"]
 
-V = TypeVar("V", bound=Callable[..., Any])
 
 # These options accept a dotted path, because settings cannot import modules that import models.
 _FUNCTIONS = frozenset(
@@ -61,7 +57,7 @@ _KEY_OPTIONAL = Mark({"required": False})
 _UNRESOLVED = Mark({})
 
 
-def idempotent(**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[[V], V]:
+def idempotent[V: Callable[..., Any]](**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[[V], V]:
     """Protects a view function, view class or handler method. The options override ``settings.CLAIMLOCK``.
 
     Write it below authentication decorators. It requires ``IdempotencyMiddleware``.
@@ -78,7 +74,7 @@ def idempotent(**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[
     return decorate
 
 
-def not_idempotent(view: V) -> V:
+def not_idempotent[V: Callable[..., Any]](view: V) -> V:
     """Exempts a view from the middleware."""
     setattr(view, MARK, Mark(None))
     return view

@@ -5,15 +5,12 @@
 outcome other than success.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from .request import LockMode, Response
+lazy from .request import LockMode, Response
 
 __all__ = [
     "BadSettings",

@@ -5,19 +5,16 @@
 ... async def pay(payment: Payment, claim: Claimed) -> Receipt: ...
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from functools import cache, partial
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, Unpack
 
 from fastapi import Depends, Response, params
 from fastapi import Request as FastAPIRequest
 from fastapi.exceptions import RequestValidationError
 from fastapi.routing import APIRoute
-from typing_extensions import Unpack
 
 from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, asgi_guard
 from .http.asgi_request import Receive, Request, Scope, Send
@@ -30,7 +27,6 @@ from .request import OnLeaseOver
 
 __all__ = ["Claimed", "idempotent", "idempotent_route", "not_idempotent"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _log = logging.getLogger("claimlock.http")
 
@@ -38,7 +34,7 @@ _MARK = "claimlock_mark"
 _SCOPE = "claimlock.scope"
 
 
-def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F], F]:
+def idempotent[F: Callable[..., Any]](**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F], F]:
     """Protects one endpoint of an ``idempotent_route``, with overrides. Write it below the route decorator."""
     _check_plain_routes()
 
@@ -49,7 +45,7 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F],
     return mark
 
 
-def not_idempotent(endpoint: F) -> F:
+def not_idempotent[F: Callable[..., Any]](endpoint: F) -> F:
     """Exempts an endpoint. Write it below the route decorator."""
     setattr(endpoint, _MARK, None)
     return endpoint

@@ -6,18 +6,15 @@
 ... def create_order(): ...
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from functools import cache, wraps
-from typing import Any
+from typing import Any, Unpack
 from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
 import flask
 from flask import Request, after_this_request, current_app
-from typing_extensions import Unpack
 from werkzeug.exceptions import ClientDisconnected
 
 from .errors import NoEffect

@@ -7,14 +7,12 @@
 ... async def report(day: str) -> None: ...
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from ._core.client import Core
 from ._core.effect import Entry
@@ -29,9 +27,7 @@ from .settings import Settings
 
 __all__ = ["default_async_client", "default_client", "idempotent", "locked"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Client: TypeAlias = Claimlock | AsyncClaimlock
+type Client = Claimlock | AsyncClaimlock
 
 ARGUMENTS = "arguments"
 
@@ -72,7 +68,7 @@ def default_async_client() -> AsyncClaimlock:
     return AsyncClaimlock._of(_default_core())
 
 
-def idempotent(
+def idempotent[**P, R](
     key: Text,
     *,
     scope: Text = "",
@@ -160,7 +156,7 @@ def idempotent(
     return decorate
 
 
-def locked(
+def locked[**P, R](
     resource: Text,
     *,
     wait: Duration | None = None,

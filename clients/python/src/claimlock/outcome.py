@@ -8,23 +8,18 @@
 ``Attempt`` is the union of these outcomes. Each has its name in the ``outcome`` attribute.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import ClassVar, Generic, Literal, TypeAlias, TypeVar
+from typing import ClassVar, Literal
 
 from .errors import Loss
 from .request import Response
 
 __all__ = ["Attempt", "Claimed", "Done", "InFlight", "Leader", "Lost", "Mismatch", "Replay", "Uncertain"]
 
-C = TypeVar("C", covariant=True)
-T = TypeVar("T", covariant=True)
-
 
 @dataclass(frozen=True)
-class Claimed(Generic[C]):
+class Claimed[C]:
     """The claim was granted. Run the work, then complete or abandon the claim."""
 
     claim: C
@@ -87,11 +82,11 @@ class Lost:
     outcome: ClassVar[Literal["lost"]] = "lost"
 
 
-Attempt: TypeAlias = Claimed[C] | InFlight | Replay | Mismatch | Uncertain | Lost
+type Attempt[C] = Claimed[C] | InFlight | Replay | Mismatch | Uncertain | Lost
 
 
 @dataclass(frozen=True)
-class Done(Generic[T]):
+class Done[T]:
     """The result of work that this call or an earlier one ran."""
 
     value: T

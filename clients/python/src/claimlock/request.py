@@ -1,16 +1,14 @@
 """Claim requests, lock requests and stored responses."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
-from typing import Literal, TypeAlias
+from typing import Literal
 
 __all__ = ["Duration", "Effect", "LeaseOverPolicy", "LockMode", "LockRequest", "OnLeaseOver", "Request", "Response"]
 
-Duration: TypeAlias = float | timedelta
+Duration = float | timedelta
 """Seconds, or a timedelta."""
 
 
@@ -32,7 +30,7 @@ class OnLeaseOver(str, enum.Enum):
         raise ValueError(f"unknown on_lease_over policy {value!r}; expected 'take_over' or 'mark_uncertain'")
 
 
-LeaseOverPolicy: TypeAlias = (
+type LeaseOverPolicy = (
     OnLeaseOver
     | Literal["take_over", "takeOver", "take-over", "TAKE_OVER"]
     | Literal["mark_uncertain", "markUncertain", "mark-uncertain", "MARK_UNCERTAIN"]

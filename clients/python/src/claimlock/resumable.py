@@ -1,13 +1,11 @@
 """Resumable functions: sequences of steps that are finished even if their caller never retries."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 from ._core.effects import watchdog
 from ._core.effects.coroutines import block
@@ -22,16 +20,10 @@ from .client import Claim
 from .errors import UsageError
 from .request import Duration
 from .steps import NotFound, require_claim
-
-if TYPE_CHECKING:
-    from .http.handle import AsyncHandle, Handle
+lazy from .http.handle import AsyncHandle, Handle
 
 __all__ = ["AsyncSteps", "Resumable", "Resumed", "Steps"]
 
-Input = TypeVar("Input")
-R = TypeVar("R", covariant=True)
-T = TypeVar("T")
-Tx = TypeVar("Tx")
 _Event = threading.Event | asyncio.Event
 
 
@@ -47,11 +39,11 @@ class _BaseSteps:
 class Steps(_BaseSteps):
     """A resumable function's first argument. Use one step at a time, in the same order on every run."""
 
-    def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
+    def once[Tx, T](self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
         """See :meth:`claimlock.Claim.once`. Commit ``tx`` before the next call, and before the function returns."""
         return cast(T, block(self._run.once(tx, name, work, idle_timeout=idle_timeout)))
 
-    def call_once(
+    def call_once[T](
         self,
         db: object,
         name: str,
@@ -78,7 +70,7 @@ class Steps(_BaseSteps):
 class _ExpectedStep(partial[Any]):
     """Tells the run of a step when it is called, which an ``async def`` cannot do.
 
-    As a ``partial`` of one, it is still a coroutine function to retry decorators and mocks, also before Python 3.12.
+    As a ``partial`` of one, it is still a coroutine function to retry decorators and mocks.
     """
 
     run: Run
@@ -99,13 +91,13 @@ class AsyncSteps(_BaseSteps):
             step.run = run
             setattr(self, name, update_wrapper(step, step.func, updated=()))
 
-    async def once(
+    async def once[Tx, T](
         self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
     ) -> T:
         """See :meth:`Steps.once`."""
         return cast(T, await self._run.once(tx, name, work, idle_timeout=idle_timeout))
 
-    async def call_once(
+    async def call_once[T](
         self,
         db: object,
         name: str,
@@ -129,7 +121,7 @@ class Resumed:
     failed: int
 
 
-class Resumable(Generic[Input, R]):
+class Resumable[Input, R]:
     """A function of ``(steps, input)`` whose input is stored, so that a :class:`Resumer` can finish it.
 
     A resumer never starts the first step, and does start every later one, so a direct charge must be the first.
@@ -157,7 +149,7 @@ class Resumable(Generic[Input, R]):
         if not all(wire.seconds(each) >= 0.001 for each in (delay, give_up_after)):
             raise UsageError(f"delay and give_up_after must be at least 1 ms, got {delay} and {give_up_after}")
         self.name = name
-        self._function: Callable[[Any, Input], R] = function
+        self._function = cast(Callable[[Any, Input], R], function)
         self._is_async = deferred.is_async(function)
         delay_ms, give_up_ms = wire.milliseconds(delay), wire.milliseconds(give_up_after)
         self._definition = Definition(name, self._call, self._is_async, strict, delay_ms, give_up_ms)

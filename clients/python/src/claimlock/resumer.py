@@ -1,7 +1,5 @@
 """Background resumers, as specified in ``docs/internals/step-protocol.md``."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib
@@ -239,7 +237,7 @@ class AsyncResumer(_BaseResumer):
         while not self._is_stopping:
             pause = await self._poll()
             if not self._is_stopping:
-                with contextlib.suppress(asyncio.TimeoutError):
+                with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._wake.wait(), pause)
 
     def _spawn(self, reply: dict[str, Any]) -> None:

@@ -1,7 +1,5 @@
 """Connection settings. Arguments override environment variables, which override defaults."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,16 +1,11 @@
 """Signals that a lease is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable
-from typing import TYPE_CHECKING
 
 from .errors import Loss, LossReason
 from .request import Duration
-
-if TYPE_CHECKING:
-    from ._core.handles import HandleRef, LockCore
-    from ._core.lease.loss import LossState
+lazy from ._core.handles import HandleRef, LockCore
+lazy from ._core.lease.loss import LossState
 
 __all__ = ["AsyncLossSignal", "LossSignal"]
 

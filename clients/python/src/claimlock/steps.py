@@ -1,18 +1,14 @@
 """Types for ``once``, ``call_once`` and ``fence``. A *step* is one named use of ``once`` or ``call_once``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Final, Protocol, TypeVar, final
+from typing import Final, Protocol, final
 
 from .errors import UsageError
 
 __all__ = ["NOT_FOUND", "AsyncExecutor", "Executor", "NotFound", "require_claim"]
 
-C = TypeVar("C")
 
-
-def require_claim(claim: C | None) -> C:
+def require_claim[C](claim: C | None) -> C:
     """Returns the claim of a request or task. Raises :class:`UsageError` if it is running unprotected."""
     if claim is None:
         raise UsageError("this request or task has no claim: protect it, without fail_open=True or required=False")

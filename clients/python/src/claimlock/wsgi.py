@@ -6,17 +6,13 @@ The application finds its claim in ``environ["claimlock.idempotency"]``: a ``Han
 and Django, use ``claimlock.flask`` and ``claimlock.django``, which run after the framework's authentication.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from http.client import responses
-from typing import Any, TypeAlias
-
-from typing_extensions import Unpack
+from typing import Any, Unpack
 
 from .http.client_adapter import BlockingAdapter, run
 from .http.guard import EXECUTION, Answer, Execution, Guard
@@ -32,8 +28,8 @@ from .request import Response
 
 __all__ = ["Handle", "IdempotencyMiddleware", "Request", "Rule"]
 
-StartResponse: TypeAlias = Callable[..., Any]
-WSGIApp: TypeAlias = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
+type StartResponse = Callable[..., Any]
+type WSGIApp = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 _HANDLE = "claimlock.idempotency"
 

@@ -1,19 +1,15 @@
 """Ports and waits for every Python test suite in the repository."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import inspect
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TypeVar
 
 from claimlock.testing import Service
 from claimlock.testing._ports import reserve_port
 
-T = TypeVar("T")
 _PORTS = ExitStack()
 atexit.register(_PORTS.close)
 
@@ -23,7 +19,7 @@ def free_port() -> int:
     return reserve_port(_PORTS)
 
 
-def until(
+def until[T](
     read: Callable[[], T],
     condition: Callable[[T], object] = bool,
     *,

@@ -1,12 +1,10 @@
 """Acquires claims and locks, and bridges application threads and loops to the core's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -25,9 +23,7 @@ from .transport import failure, wire
 from .transport.limiter import CancelledUnsent
 from .transport.transport import ACQUISITIONS, ChannelConfig
 
-T = TypeVar("T")
-A = TypeVar("A", bound=Message)
-CoroutineFactory = Callable[[], Coroutine[Any, Any, T]]
+type CoroutineFactory[T] = Callable[[], Coroutine[Any, Any, T]]
 
 
 class Core:
@@ -59,11 +55,11 @@ class Core:
 
     # -- on the caller's thread ----------------------------------------------------------------------------------------
 
-    def run(self, make: CoroutineFactory[T]) -> T:
+    def run[T](self, make: CoroutineFactory[T]) -> T:
         """Runs a coroutine on the core's loop and blocks. An exception such as KeyboardInterrupt cancels it."""
         return self.connection().runtime.run(make)
 
-    async def wait(self, make: CoroutineFactory[T]) -> T:
+    async def wait[T](self, make: CoroutineFactory[T]) -> T:
         """Runs a coroutine on the core's loop and awaits it. Cancellation propagates to it."""
         return await self.connection().runtime.wait(make)
 
@@ -105,7 +101,7 @@ class Core:
 
     # -- on the core's loop --------------------------------------------------------------------------------------------
 
-    async def call(self, name: str, message: Any, response: type[A], timeout: Duration | None) -> A:
+    async def call[A: Message](self, name: str, message: Any, response: type[A], timeout: Duration | None) -> A:
         """Makes a raw call with a deadline and retries."""
         connection = self.connection()
         if name in ACQUISITIONS:

@@ -1,7 +1,5 @@
 """A client's per-process state: transport, streams, held leases and background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine
@@ -98,7 +96,7 @@ class Connection:
             # The lease will expire by itself.
             log.debug("background release failed: %s", failed)
 
-    def in_background(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def in_background[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task that outlives its caller."""
         task = self.runtime.loop.create_task(work)
         self._background.add(task)

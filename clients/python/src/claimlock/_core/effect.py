@@ -1,7 +1,5 @@
 """Decides whether failed work is known to have had no effect."""
 
-from __future__ import annotations
-
 import itertools
 
 from ..errors import NoEffect

@@ -1,7 +1,5 @@
 """Campaigns for an exclusive lock, and watches its holder."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -16,7 +14,7 @@ from ..errors import ClaimlockError, Forbidden, Invalid, Unauthenticated, UsageE
 from ..outcome import Leader
 from ..request import Duration, LockRequest
 from ..v1 import coordination_pb2 as pb
-from .client import Core, CoroutineFactory, T
+from .client import Core, CoroutineFactory
 from .handles import HandleRef, LockCore
 from .lease.loss import CLOSED
 from .transport import failure, stream, wire
@@ -58,13 +56,13 @@ class RetryLoop:
         self._delay = max(self.backoff * random.uniform(0.5, 1.0), at_least)
         self.backoff = min(self.backoff * 2, self._max_backoff)
 
-    def run(self, make: CoroutineFactory[T]) -> T:
+    def run[T](self, make: CoroutineFactory[T]) -> T:
         """Retries until an attempt succeeds or fails permanently."""
         while True:
             with self._retrying():
                 return self.connection.runtime.run(lambda: self._attempt(make))
 
-    async def wait(self, make: CoroutineFactory[T]) -> T:
+    async def wait[T](self, make: CoroutineFactory[T]) -> T:
         while True:
             with self._retrying():
                 return await self.connection.runtime.wait(lambda: self._attempt(make))
@@ -85,7 +83,7 @@ class RetryLoop:
         if self.connection.is_closed:
             raise failure.was_closed() from None
 
-    async def _attempt(self, make: CoroutineFactory[T]) -> T:
+    async def _attempt[T](self, make: CoroutineFactory[T]) -> T:
         self._raise_if_ended()
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         self.connection.cancel_on_close.add(task)

@@ -1,7 +1,5 @@
 """Locks that only the application renews or releases, and the tickets that hand them over."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Several locks that are acquired in order, and are released or lost together."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 from dataclasses import replace
@@ -36,7 +34,8 @@ def requests(resources: Resources, options: dict[str, Any]) -> list[list[LockReq
         lock = LockRequest(each, **options) if isinstance(each, str) else each
         filled = {name: getattr(lock, name, None) or value for name, value in options.items()}
         # Unlike the other fields, renew is true when it is unset.
-        lock = replace(lock, **filled | {"renew": lock.renew and options.get("renew", True)})
+        filled["renew"] = lock.renew and options.get("renew", True)
+        lock = replace(lock, **filled)
         if lock.token is not None or lock.hold_at_least:
             raise ValueError(f"lock_all does not support token or hold_at_least, set for {lock.resource!r}")
         fixed_lock.check_options(lock)

@@ -1,7 +1,5 @@
 """Held claims and locks. Methods run on the core's loop unless marked thread-safe."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -9,7 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, LossReason, UsageError, WrongProcess
 from ..request import Duration, Effect, Response
@@ -29,7 +27,6 @@ if TYPE_CHECKING:
 
     from .connection import Connection
 
-H = TypeVar("H", bound="Held")
 log = logging.getLogger("claimlock")
 
 # The server's default, in seconds.
@@ -37,7 +34,7 @@ _DEFAULT_RETENTION = 86_400.0
 _SETTLED = Loss(LossReason.RELEASED, "its holder has already completed, released or left it")
 
 
-class HandleRef(Generic[H]):
+class HandleRef[H: Held]:
     """The application's reference to a claim or lock. Garbage-collecting it calls ``release_in_background``."""
 
     def __init__(self, held: H) -> None:

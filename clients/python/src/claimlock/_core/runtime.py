@@ -7,8 +7,6 @@ Sending a Claim from the caller's event loop would save CPU. But if that loop bl
 would renew the grant, and its key could become uncertain before the work had started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib
@@ -19,7 +17,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from .transport import stream, trace
 from .util import green
@@ -27,7 +25,6 @@ from .util.event_loop import EventLoop
 from .util.forks import can_fork
 from .util.job import Job
 
-T = TypeVar("T")
 log = logging.getLogger("claimlock")
 
 # Seconds that a fork waits for the thread to pause. The thread never blocks for long.
@@ -61,13 +58,13 @@ class Runtime:
         green.adapt()
         self.loop.run_forever()
 
-    def submit(self, make: Callable[[], Coroutine[Any, Any, T]], on_done: Callable[[], object]) -> Job[T]:
+    def submit[T](self, make: Callable[[], Coroutine[Any, Any, T]], on_done: Callable[[], object]) -> Job[T]:
         """Starts a coroutine on the loop, in the caller's context."""
         if threading.current_thread() is self.thread:
             raise RuntimeError("calling the client from its background thread would deadlock")
         return Job(self.loop, make(), on_done)
 
-    def run(self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
+    def run[T](self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
         """Runs a coroutine on the loop and blocks. With ``cancel``, an exception such as KeyboardInterrupt stops it."""
         pending = threading.Lock()
         pending.acquire()
@@ -84,7 +81,7 @@ class Runtime:
             # A traceback must not keep an undelivered grant alive, or it would not be released.
             del job
 
-    async def wait(self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
+    async def wait[T](self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
         """Runs a coroutine on the loop and awaits it. With ``cancel``, cancellation propagates to it."""
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[None] = loop.create_future()

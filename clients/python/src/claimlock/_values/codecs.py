@@ -3,15 +3,13 @@
 Third-party types are recognised by the name of a base class, so their packages are never imported.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import enum
 import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Mapping
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal
 from fractions import Fraction
 from functools import cached_property
@@ -74,7 +72,7 @@ def _load_time(cls: Any, dump: list[Any]) -> Any:
 
 
 def _instant(value: datetime) -> str:
-    return (value if value.utcoffset() is None else value.astimezone(timezone.utc)).isoformat()
+    return (value if value.utcoffset() is None else value.astimezone(UTC)).isoformat()
 
 
 def _decimal_identity(value: Decimal) -> str:

@@ -1,7 +1,5 @@
 """Fingerprints of arguments. Plain JSON is sent as JSON; anything else as a digest that includes the types."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import replace
@@ -16,7 +14,7 @@ def as_json(value: object) -> bytes | None:
     """The value as JSON, or ``None`` if ``json.dumps`` rejects it."""
     try:
         return wire.to_json(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 
@@ -42,7 +40,7 @@ def same(left: object, right: object) -> bool:
     """Whether two values have the same fingerprint."""
     try:
         return left is right or _canonical(left) == _canonical(right)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return False
 
 

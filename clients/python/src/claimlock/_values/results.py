@@ -10,8 +10,6 @@ The header holds the value's shape as compressed JSON. A shape is one of:
   as a named tuple or a string enum. It is replayed as that if its class is not defined.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -134,9 +132,10 @@ def _join(data: Any, shape: Any, renamed: list[str]) -> Any:
 
 
 def _name(cls: type) -> str:
-    # Python 3.13 defines paths in pathlib._local, and multiprocessing renames the main module.
+    # multiprocessing renames the main module.
     module = str(getattr(cls, "__module__", ""))
-    module = {"pathlib._local": "pathlib", "__mp_main__": "__main__"}.get(module, module)
+    if module == "__mp_main__":
+        module = "__main__"
     return f"{module}:{cls.__qualname__}"
 
 

@@ -1,8 +1,6 @@
 """Code shared by the framework integrations. Use ``claimlock.asgi``, ``claimlock.fastapi``,
 ``claimlock.django``, ``claimlock.flask`` or ``claimlock.wsgi``."""
 
-from __future__ import annotations
-
 from ..request import Response
 from .events import Event, Hook
 from .handle import AsyncHandle, Handle

@@ -1,7 +1,5 @@
 """Handles one ASGI request and its response under a claim."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -1,23 +1,21 @@
 """ASGI types, and the request that callbacks receive in an ASGI application."""
 
-from __future__ import annotations
-
 import json
 from collections import UserDict
 from collections.abc import Awaitable, Callable, MutableMapping
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import quote
 
 from .fingerprint import operation_of
 from .incoming import Headers, Incoming
 from .spool import Spool
 
-Scope: TypeAlias = MutableMapping[str, Any]
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
-ASGIApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+type Scope = MutableMapping[str, Any]
+type Message = MutableMapping[str, Any]
+type Receive = Callable[[], Awaitable[Message]]
+type Send = Callable[[Message], Awaitable[None]]
+type ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
 class State(UserDict[str, Any]):

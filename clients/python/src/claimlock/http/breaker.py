@@ -1,11 +1,8 @@
 """A circuit breaker that spares fail-open requests the call timeout while the server is unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from .._core.client import Core
@@ -15,8 +12,6 @@ from .._core.transport import failure, trace
 from ..errors import CallFailed, ErrorKind
 from ..request import Request
 from ..v1 import coordination_pb2 as pb
-
-T = TypeVar("T")
 
 # Requests wait for a probe until it is this many seconds old.
 _PROBE_WAIT = 0.25
@@ -31,7 +26,7 @@ class Breaker:
         self._probe: asyncio.Task[None] | None = None
         self._wait_until = 0.0
 
-    async def observe(self, call: Awaitable[T]) -> T:
+    async def observe[T](self, call: Awaitable[T]) -> T:
         """Awaits a call, and records whether it reached the server."""
         try:
             result = await call

@@ -1,10 +1,8 @@
 """Gives the middleware one interface to the synchronous and asynchronous clients."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from .._core.client import Core, CoroutineFactory
 from .._core.transport.limiter import sheds_at_once
@@ -15,19 +13,16 @@ from ..functions import default_async_client, default_client
 from ..outcome import Attempt
 from ..request import Duration, Effect, Request, Response
 
-T = TypeVar("T")
-C = TypeVar("C", bound="Claim | AsyncClaim")
-
 _log = logging.getLogger("claimlock.http")
 
 
-class ClientAdapter(Protocol[C]):
+class ClientAdapter[C: Claim | AsyncClaim](Protocol):
     """The client calls that the middleware uses. The blocking adapter never suspends, so ``run`` can drive it."""
 
     def core(self) -> Core | None:
         """The client's core."""
 
-    async def wait(self, core: Core, make: CoroutineFactory[T]) -> T:
+    async def wait[T](self, core: Core, make: CoroutineFactory[T]) -> T:
         """Runs a coroutine on a client's loop."""
 
     async def begin(self, request: Request) -> Attempt[C]:
@@ -52,7 +47,7 @@ class AsyncAdapter:
     def core(self) -> Core | None:
         return getattr(self._client or default_async_client(), "_core", None)
 
-    async def wait(self, core: Core, make: CoroutineFactory[T]) -> T:
+    async def wait[T](self, core: Core, make: CoroutineFactory[T]) -> T:
         return await core.wait(make)
 
     async def begin(self, request: Request) -> Attempt[AsyncClaim]:
@@ -90,7 +85,7 @@ class BlockingAdapter:
     def core(self) -> Core | None:
         return getattr(self._client or default_client(), "_core", None)
 
-    async def wait(self, core: Core, make: CoroutineFactory[T]) -> T:
+    async def wait[T](self, core: Core, make: CoroutineFactory[T]) -> T:
         return core.run(make)
 
     async def begin(self, request: Request) -> Attempt[Claim]:
@@ -124,7 +119,7 @@ def complete_later(claim: Claim | AsyncClaim, response: Response | None, respons
     claim._claim.complete_later(response, response_retention)
 
 
-def run(work: Awaitable[T]) -> T:
+def run[T](work: Awaitable[T]) -> T:
     """Runs a coroutine that never suspends, without an event loop."""
     steps = work.__await__()
     try:

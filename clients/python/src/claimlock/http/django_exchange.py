@@ -1,7 +1,5 @@
 """One Django request. The middleware reads its body and stores its response; the claim is made in between."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import cached_property

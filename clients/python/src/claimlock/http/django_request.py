@@ -1,7 +1,5 @@
 """Reads Django requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.http import HttpRequest

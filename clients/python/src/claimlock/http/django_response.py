@@ -1,7 +1,5 @@
 """Converts, buffers and stores Django responses under WSGI and ASGI."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

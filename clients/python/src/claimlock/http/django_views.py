@@ -1,7 +1,5 @@
 """Finds the point in a Django view where authentication has passed and the work has not begun."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

@@ -1,15 +1,13 @@
 """Decodes a stored response for a retry that does not accept its Content-Encoding."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import logging
 import re
-import sys
 import zlib
 from dataclasses import replace
 from importlib import import_module
+lazy from compression import zstd
 
 from ..request import Response
 
@@ -51,7 +49,6 @@ def _decode(coding: str, body: bytes, limit: int) -> tuple[bytes, bool]:
         case "gzip":
             return gzip.GzipFile(fileobj=io.BytesIO(body)).read(limit), True
         case "zstd":
-            zstd = import_module("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
             return zstd.ZstdFile(io.BytesIO(body)).read(limit), True
         case "deflate":
             # Some servers omit the zlib header.

@@ -1,16 +1,12 @@
 """Events passed to middleware hooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
-
-R = TypeVar("R")
+from typing import Any
 
 
 @dataclass(frozen=True)
-class Event(Generic[R]):
+class Event[R]:
     """Describes how the middleware handled a request."""
 
     request: R
@@ -25,4 +21,4 @@ class Event(Generic[R]):
 
 #: An observer, for example for metrics. Its exceptions are logged and ignored. It may be async in an asynchronous
 #: application.
-Hook: TypeAlias = Callable[[Event[R]], Any]
+type Hook[R] = Callable[[Event[R]], Any]

@@ -3,8 +3,6 @@
 Since FastAPI 0.118, a route sends its response, runs the background tasks, and only then exits those dependencies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import cache

@@ -3,9 +3,8 @@
 A final dependency cannot do this: FastAPI would run it even if an earlier one had been skipped for a missing header.
 """
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Annotated, Any
@@ -87,7 +86,7 @@ def _signature(endpoint: Callable[..., Any]) -> inspect.Signature:
     def choose(resolved: object, written: object) -> object:
         return written if "ForwardRef(" in repr(resolved) else resolved
 
-    raw = inspect.signature(endpoint)
+    raw = inspect.signature(endpoint, annotation_format=Format.FORWARDREF)
     parameters = [
         each.replace(annotation=choose(each.annotation, raw.parameters[name].annotation))
         for name, each in get_typed_signature(endpoint).parameters.items()

@@ -1,7 +1,5 @@
 """Fingerprints a request by its operation and body."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

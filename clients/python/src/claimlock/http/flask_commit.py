@@ -1,7 +1,5 @@
 """Stores a Flask response after the ``after_request`` and teardown functions, because they may commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fingerprints multipart forms by their content, because clients choose a new boundary for every retry."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable
@@ -57,7 +55,7 @@ def parsed_form_digest(
             while chunk := stream.read(_CHUNK):
                 parts[-1].content.update(chunk)
             stream.seek(position)
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         # The file is closed, or an upload handler sent it elsewhere.
         return None
     return _digest(parts)
@@ -96,7 +94,7 @@ class FormHasher:
                     "on_end": self._on_end,
                 },
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             self._parser = None
 
     def feed(self, chunk: bytes) -> None:

@@ -4,15 +4,13 @@ It is written as coroutines over a ``ClientAdapter``. The synchronous adapter ne
 can drive the same code without an event loop.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from .. import outcome
 from .._core.effect import refused_by
@@ -20,12 +18,13 @@ from .._core.effects.step_log import CONFLICTS, RETRY_AFTER
 from .._core.idempotency import transaction
 from .._core.transport import wire
 from .._core.transport.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
+from ..aio import AsyncClaim
 from ..client import Claim
 from ..errors import CallFailed, CallPending, ClaimlockError, ErrorKind, Loss, Mismatch
 from ..request import Effect, OnLeaseOver, Request, Response
 from . import redirect
 from .breaker import breaker_of
-from .client_adapter import C, ClientAdapter
+from .client_adapter import ClientAdapter
 from .encoding import negotiate
 from .events import Event, Hook
 from .fingerprint import custom_fingerprint
@@ -37,8 +36,6 @@ from .response import replayed, stored_headers
 from .scope import InvalidScope, normalize_scope
 from .timeouts import TOO_LATE, Handlers
 
-R = TypeVar("R")
-
 _log = logging.getLogger("claimlock.http")
 
 # The status of a record that holds a ``store_as`` value. In the API, status 0 means arbitrary bytes.
@@ -49,7 +46,7 @@ EXECUTION = "claimlock.execution"
 
 
 @dataclass(frozen=True)
-class Subject(Generic[R]):
+class Subject[R]:
     """A request and the values that identify its claim."""
 
     request: R
@@ -67,7 +64,7 @@ class Answer:
     response: Response
 
 
-class Guard(Generic[R, C]):
+class Guard[R, C: Claim | AsyncClaim]:
     """Applies one set of middleware options to requests."""
 
     def __init__(
@@ -341,7 +338,7 @@ class Guard(Generic[R, C]):
             _log.exception("a hook failed")
 
 
-class Execution(Generic[R, C]):
+class Execution[R, C: Claim | AsyncClaim]:
     """A request that is running under a claim. End it with either ``finish`` or ``fail``."""
 
     def __init__(

@@ -1,9 +1,7 @@
 """The handler's interface to its request's claim."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from ..aio import AsyncClaim
 from ..client import Claim
@@ -11,9 +9,6 @@ from ..request import Duration
 from ..signals import AsyncLossSignal, LossSignal
 from ..steps import NotFound
 from .guard import Execution
-
-T = TypeVar("T")
-Tx = TypeVar("Tx")
 
 
 class _BaseHandle:
@@ -85,12 +80,12 @@ class Handle(_BaseHandle):
         self._execution.claim_used = True
         self._typed_claim().save_checkpoint(data)
 
-    def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
+    def once[Tx, T](self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
         """Commits the writes of ``work(tx)`` at most once; see :meth:`claimlock.Claim.once`."""
         self._execution.claim_used = True
         return self._typed_claim().once(tx, name, work, idle_timeout=idle_timeout)
 
-    def call_once(
+    def call_once[T](
         self,
         db: object,
         name: str,
@@ -135,14 +130,14 @@ class AsyncHandle(_BaseHandle):
         self._execution.claim_used = True
         await self._typed_claim().save_checkpoint(data)
 
-    async def once(
+    async def once[Tx, T](
         self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
     ) -> T:
         """Commits the writes of ``work(tx)`` at most once; see :meth:`claimlock.Claim.once`."""
         self._execution.claim_used = True
         return await self._typed_claim().once(tx, name, work, idle_timeout=idle_timeout)
 
-    async def call_once(
+    async def call_once[T](
         self,
         db: object,
         name: str,

@@ -1,14 +1,10 @@
 """A request in the form that all framework adapters pass to the guard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 from .problem import Problem
-
-R = TypeVar("R")
 
 
 @dataclass(frozen=True)
@@ -27,7 +23,7 @@ CONSUMED = Unreadable(
 )
 
 #: The content fields of a claim, followed by those under which an earlier version may have stored the same body.
-Fingerprints: TypeAlias = Sequence[Mapping[str, Any]]
+type Fingerprints = Sequence[Mapping[str, Any]]
 
 
 def too_large(limit: int | None) -> Unreadable:
@@ -36,7 +32,7 @@ def too_large(limit: int | None) -> Unreadable:
 
 
 @dataclass
-class Incoming(Generic[R]):
+class Incoming[R]:
     """A request on a protected route."""
 
     request: R

@@ -1,7 +1,5 @@
 """Parses the idempotency key header."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

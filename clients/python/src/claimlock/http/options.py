@@ -1,30 +1,24 @@
 """Middleware options and their validation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Generic, TypeAlias, TypeVar
-
-from typing_extensions import TypedDict
+from typing import Any, TypedDict
 
 from ..request import Duration, LeaseOverPolicy, OnLeaseOver, Response
 from .events import Hook
 from .problem import PROBLEM_BASE, ProblemDetails
 from .response import HeaderFilter
 
-R = TypeVar("R")
-
 #: The statuses to store, as a collection or a predicate.
-Statuses: TypeAlias = Collection[int] | Callable[[int], bool]
+type Statuses = Collection[int] | Callable[[int], bool]
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _NOT_STORED = frozenset({408, 409, 425, 429})
 _MEBIBYTE = 1024 * 1024
 
 
-class MiddlewareSettings(TypedDict, Generic[R], total=False):
+class MiddlewareSettings[R](TypedDict, total=False):
     """Middleware options for all frameworks. ``R`` is the framework's request type.
 
     Durations are seconds or timedeltas. Callbacks may be async in an asynchronous application.
@@ -98,7 +92,7 @@ class BadOptions(ValueError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options(Generic[R]):
+class Options[R]:
     """Validated options, created by ``Options.of`` and documented in ``MiddlewareSettings``."""
 
     client: Any = None

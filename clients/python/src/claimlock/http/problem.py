@@ -1,7 +1,5 @@
 """The middleware's error responses, as RFC 9457 problem details."""
 
-from __future__ import annotations
-
 import json
 import math
 from enum import Enum

@@ -4,8 +4,6 @@ That URL binds the key to another operation. The redirect is therefore stored un
 of the first request can follow it to the replay.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from dataclasses import replace

@@ -1,17 +1,14 @@
 """Filters response headers for storage and rebuilds responses for replay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TypeAlias
 
 from ..request import Response
 
 #: A header's name and value.
-Header: TypeAlias = tuple[str, bytes]
+type Header = tuple[str, bytes]
 #: Receives a lowercase header name and the default decision. Returns whether to store the header.
-HeaderFilter: TypeAlias = Callable[[str, bool], bool]
+type HeaderFilter = Callable[[str, bool], bool]
 
 REPLAYED = "Idempotency-Replayed"
 

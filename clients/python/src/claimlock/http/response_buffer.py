@@ -1,7 +1,5 @@
 """Buffers a response body until its claim is completed."""
 
-from __future__ import annotations
-
 
 class ResponseWithheld(Exception):
     """The claim of a partly sent response could not be completed.

@@ -1,20 +1,14 @@
 """Per-path options for the ASGI and WSGI middleware."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
-
-from typing_extensions import Unpack
+from typing import Any, Unpack
 
 from .guard import Guard
 from .options import MiddlewareSettings
 
-R = TypeVar("R")
 
-
-class PathRule(Generic[R]):
+class PathRule[R]:
     """Overrides options for the paths that match a pattern: ``Rule("/payments/*", wait=5)``.
 
     ``{name}`` matches one segment and ``*`` matches anything. ``protect=False`` exempts the paths.
@@ -39,7 +33,7 @@ def _regex(part: str) -> str:
     return "[^/]+" if part.startswith("{") and part.endswith("}") else re.escape(part)
 
 
-class Rules(Generic[R]):
+class Rules[R]:
     """The guards of one middleware."""
 
     def __init__(

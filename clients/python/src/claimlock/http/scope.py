@@ -1,7 +1,5 @@
 """Converts the result of an application's ``scope`` function into a claim scope."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from uuid import UUID

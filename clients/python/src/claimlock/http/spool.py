@@ -1,7 +1,5 @@
 """Buffers a request body, so that the application can read it after fingerprinting."""
 
-from __future__ import annotations
-
 import io
 import tempfile
 from typing import IO

@@ -1,7 +1,5 @@
 """Completes a claim with a response whose body is an iterator, for Django, Flask and plain WSGI."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator

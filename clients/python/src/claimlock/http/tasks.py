@@ -1,22 +1,18 @@
 """Background tasks that outlive their callers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from .._core.transport.stream import wake
-
-T = TypeVar("T")
 
 _log = logging.getLogger("claimlock.http")
 # The event loop keeps only weak references to tasks.
 _running: set[asyncio.Task[Any]] = set()
 
 
-def keep(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def keep[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Starts a task and keeps a reference to it until it finishes."""
     task = asyncio.create_task(work)
     _running.add(task)

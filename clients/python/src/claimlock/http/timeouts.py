@@ -3,8 +3,6 @@
 The handler's late response is never stored: the layers that would have encoded it, or committed its work, have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,21 +1,17 @@
 """Reads requests from a WSGI environ, for Django, Flask and plain WSGI."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 from urllib.parse import quote, urlsplit
 
 from .fingerprint import Content, operation_of
 from .incoming import CUT_OFF, Fingerprints, Incoming, Unreadable, too_large
 from .spool import Spool
 
-R = TypeVar("R")
-
 _CHUNK = 64 * 1024
 
 
-def incoming_of(request: R, environ: Mapping[str, Any], operation: str | None = None) -> Incoming[R]:
+def incoming_of[R](request: R, environ: Mapping[str, Any], operation: str | None = None) -> Incoming[R]:
     """Describes a request without reading its body."""
 
     def header(name: str) -> list[bytes]:

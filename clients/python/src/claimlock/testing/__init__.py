@@ -5,8 +5,6 @@
 For pytest there are fixtures in :mod:`claimlock.testing.pytest_plugin`.
 """
 
-from __future__ import annotations
-
 from .proxy import Proxy
 from .rehearsal import Rehearsal, rehearse
 from .service import BinaryMissing, Service, find_binary, start_claimlock

@@ -1,7 +1,5 @@
 """Keeps other processes from taking a port while its server is down."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import ExitStack

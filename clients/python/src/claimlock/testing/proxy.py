@@ -1,7 +1,5 @@
 """A TCP proxy that injects network faults."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import socket

@@ -3,8 +3,6 @@
 If the server binary is missing, tests that need it are skipped, or fail if ``CI`` is set.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

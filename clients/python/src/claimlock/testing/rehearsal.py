@@ -1,12 +1,10 @@
 """Runs a resumable function on steps that are recorded in memory."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 from .._core.effects.call_step import check_resend_within
 from .._core.effects.run import Run, encode_input
@@ -17,15 +15,12 @@ from ..errors import NoEffect, UsageError
 from ..resumable import Resumable
 from ..steps import NotFound
 
-Input = TypeVar("Input")
-T = TypeVar("T")
-
 _MAX_BYTES = 65536
 _MAX_RUNS = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rehearsal(Generic[T]):
+class Rehearsal[T]:
     """What :func:`rehearse` has observed."""
 
     result: T
@@ -36,13 +31,13 @@ class Rehearsal(Generic[T]):
 
 
 @overload
-def rehearse(  # type: ignore[overload-overlap]
+def rehearse[Input, T](  # type: ignore[overload-overlap]
     resumable: Resumable[Input, Awaitable[T]], input: Input, *, interrupt: bool = ..., key: str = ..., scope: str = ...
 ) -> Coroutine[Any, Any, Rehearsal[T]]: ...
 
 
 @overload
-def rehearse(
+def rehearse[Input, T](
     resumable: Resumable[Input, T], input: Input, *, interrupt: bool = ..., key: str = ..., scope: str = ...
 ) -> Rehearsal[T]: ...
 
@@ -72,7 +67,7 @@ async def _rehearse(resumable: Resumable[Any, Any], input: object, record: _Reco
             _within_limit("the function's result", text)
             run.reach(len(run.done), "return", "")
             run.crash_once("return")
-        except (Exception, _Stop):
+        except Exception, _Stop:
             if run.mistake:
                 raise run.mistake from run.mistake.__cause__
             if not run.has_crashed:

@@ -1,7 +1,5 @@
 """Runs a real server in a temporary directory."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Deterministic tokens for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

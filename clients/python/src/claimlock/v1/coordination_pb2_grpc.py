@@ -5,7 +5,7 @@ import warnings
 
 from claimlock.v1 import coordination_pb2 as claimlock_dot_v1_dot_coordination__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.84.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -4,8 +4,6 @@ asyncpg has no hook that runs before a statement, and its connections take no at
 its protocol class. That also finds the connection behind an executor: the one on which the step's first statement runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

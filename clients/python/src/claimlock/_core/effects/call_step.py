@@ -1,7 +1,5 @@
 """The client's side of ``call_once``, as specified in ``docs/internals/step-protocol.md``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -119,7 +117,7 @@ class CallStep(Step):
         async with self._db.connect(self._starvation_timeout) as connection:
             await late_writes.send_for(self._reference, connection)
             if self._has_failed:
-                # Before Python 3.12, a pool ignores a cancellation that coincides with a connection's arrival.
+                # A pool can ignore a cancellation that coincides with a connection's arrival.
                 raise asyncio.CancelledError
             try:
                 self._is_unsent = True

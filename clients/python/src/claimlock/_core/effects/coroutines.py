@@ -1,22 +1,18 @@
 """Runs a step's coroutines on the caller's side: in its thread with a blocking driver, otherwise on its loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from ..util.clock import monotonic
-
-T = TypeVar("T")
 
 # The event loop keeps only weak references to tasks.
 _tasks: set[asyncio.Task[Any]] = set()
 
 
-def block(work: Coroutine[Any, Any, T]) -> T:
+def block[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends, because its driver blocks."""
     try:
         work.send(None)
@@ -33,7 +29,7 @@ async def sleep(seconds: float, *, is_async: bool) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
 
-def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Starts a task that may outlive its caller, in which case its error is discarded."""
     task = asyncio.create_task(work)
     _tasks.add(task)

@@ -1,7 +1,5 @@
 """Runs a step's statements on the application's connection or pool, and maps their errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -9,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ...errors import ClaimlockError, InFlight, LeaseLost, Loss, LossReason, Mismatch, UsageError
 from ..util import deferred
@@ -17,8 +15,6 @@ from . import drivers, watchdog
 from .coroutines import block, linger, spawn
 from .pools import AsyncpgPool, Pool, release
 from .step_log import RETRY_AFTER
-
-T = TypeVar("T")
 
 LOCK_NOT_AVAILABLE = "55P03"
 _TRANSIENT = ("08", "40", "53", "55", "57", "58", "25006")
@@ -83,7 +79,7 @@ class Database:
 
         return await self.isolate(send())
 
-    async def isolate(self, work: Coroutine[Any, Any, T]) -> T:
+    async def isolate[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs statements in their own task, which is cancelled at most once, so that the driver can clean up.
 
         A single connection gets a moment to finish first. Cancelling may close it, and there is no other to write on.

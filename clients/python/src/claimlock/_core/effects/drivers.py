@@ -1,8 +1,5 @@
 """Adapts database drivers. They are recognised by the name of a base class, so their packages are not required."""
 
-from __future__ import annotations
-
-import asyncio
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -94,7 +91,7 @@ def sqlstate(error: BaseException) -> str:
 def is_database_error(error: Exception) -> bool:
     """False for an exception that a signal handler raised during a statement, such as Celery's soft time limit."""
     is_drivers = type(error).__module__.startswith(("psycopg", "asyncpg", "sqlalchemy"))
-    return is_drivers or bool(sqlstate(error)) or isinstance(error, OSError | asyncio.TimeoutError)
+    return is_drivers or bool(sqlstate(error)) or isinstance(error, OSError)
 
 
 @lru_cache(maxsize=64)

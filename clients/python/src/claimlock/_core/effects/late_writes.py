@@ -3,8 +3,6 @@
 Thread-safe. The retries run where the driver can be used: in a task on the caller's loop, or in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging
@@ -12,7 +10,7 @@ import os
 import threading
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from .. import runtime
 from ..idempotency import completion_retry
@@ -45,7 +43,7 @@ class Process:
             write.give_up("the process exited")
 
 
-Owner: TypeAlias = "Connection | Process"
+type Owner = Connection | Process
 
 
 class LateWrite:

@@ -1,7 +1,5 @@
 """Takes a connection from the application's pool, and tells a starved pool from a busy one."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextvars
@@ -253,7 +251,7 @@ class SqlalchemyPool(Pool):
 
 
 class AsyncpgPool(Pool):
-    timeout_error = asyncio.TimeoutError
+    timeout_error = TimeoutError
 
     def __init__(self, source: Any) -> None:
         super().__init__(source)

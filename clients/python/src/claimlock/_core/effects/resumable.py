@@ -1,7 +1,5 @@
 """The client's side of ``run`` and ``resume``, as specified in ``docs/internals/step-protocol.md``."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from dataclasses import dataclass

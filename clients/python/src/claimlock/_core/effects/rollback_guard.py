@@ -4,8 +4,6 @@ They would commit without the step's record, by autocommit or in the connection'
 recognised by its context, so other users of the connection are unaffected.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextvars import ContextVar
 from typing import Any

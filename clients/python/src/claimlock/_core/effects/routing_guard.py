@@ -3,8 +3,6 @@
 They would commit separately from the record, so a retry could repeat them. Reads may go anywhere.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

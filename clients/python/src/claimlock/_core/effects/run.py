@@ -1,7 +1,5 @@
 """The rules of one run of a resumable function that the database cannot enforce. The test kit shares them."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

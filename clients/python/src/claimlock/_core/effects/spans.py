@@ -1,7 +1,5 @@
 """The spans of steps and resumable functions, if the application uses OpenTelemetry."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from typing import Any

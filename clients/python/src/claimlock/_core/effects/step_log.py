@@ -1,7 +1,5 @@
 """Tracks an attempt's unresolved steps: those of which it does not know whether they have happened."""
 
-from __future__ import annotations
-
 import secrets
 import weakref
 

@@ -3,8 +3,6 @@
 These coroutines run on the caller's thread or loop. With a blocking driver they never suspend, so ``block`` runs them.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging

@@ -3,8 +3,6 @@
 Cancelling is not enough: a blocking driver cannot be interrupted, and psycopg still waits for the reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -103,7 +101,7 @@ class _Timer:
         else:
             self._timer = threading.Timer(seconds, action)
             self._timer.daemon = True
-            # Python 3.12 starts no thread at exit, when the resumer's last runs still record their results.
+            # A process at its thread limit must still record a run's result, even without a time limit.
             with suppress(RuntimeError):
                 self._timer.start()
 

@@ -1,23 +1,22 @@
 """Binds the arguments of a decorated function, so that every spelling of a call has the same key and fingerprint."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import itertools
 import string
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from inspect import Parameter
-from typing import Any, Literal, TypeAlias, cast
+from typing import Any, Literal, cast
 from uuid import UUID
 
 from ..._values import fingerprint
 from ..util import deferred
 
-Text: TypeAlias = str | Callable[..., str | int | UUID]
+type Text = str | Callable[..., str | int | UUID]
 """A template, filled with the function's arguments by name, or a function of the same arguments."""
-Spelling: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
-Role: TypeAlias = Literal["key", "scope", "resource", "operation"]
+type Spelling = tuple[tuple[Any, ...], dict[str, Any]]
+type Role = Literal["key", "scope", "resource", "operation"]
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _JSON_TYPES = (str, int, float, bool, list, dict, type(None))
@@ -32,7 +31,7 @@ class Function:
         self.handle_as = handle_as
         named = function if hasattr(function, "__qualname__") else deferred.target(function)
         self.name = f"{named.__module__}.{named.__qualname__}"
-        self.full_signature = inspect.signature(function)
+        self.full_signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
         parameters = self.full_signature.parameters.values()
         if handle_as is not None and not any(p.name == handle_as or p.kind is p.VAR_KEYWORD for p in parameters):
             raise TypeError(f"{self.name} has no argument {handle_as!r}")

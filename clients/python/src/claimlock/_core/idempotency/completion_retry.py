@@ -1,7 +1,5 @@
 """Retries storing a finished result in the background. Runs on the core's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

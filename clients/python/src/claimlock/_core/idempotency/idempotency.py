@@ -1,10 +1,8 @@
 """Stores and replays results for ``idempotent``, and converts other outcomes to exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ... import outcome
 from ..._values import fingerprint, results
@@ -13,8 +11,6 @@ from ...request import Effect, Request, Response
 from ..client import Core
 from ..handles import ClaimCore, HandleRef
 from ..lease.loss import lease_lost
-
-T = TypeVar("T")
 
 
 async def begin(
@@ -37,7 +33,7 @@ async def begin(
     return attempt
 
 
-class Result(Generic[T]):
+class Result[T]:
     """The work's return value and its stored form."""
 
     def __init__(self, value: T, store_as: Callable[[T], object] | None, *, exact_types: bool) -> None:
@@ -58,7 +54,7 @@ class Result(Generic[T]):
         return outcome.Done(self._value, replayed=False, response=self.response)
 
 
-def replayed(attempt: outcome.Attempt[Any], request: Request, restore: Callable[[Any], T] | None) -> outcome.Done[T]:
+def replayed[T](attempt: outcome.Attempt[Any], request: Request, restore: Callable[[Any], T] | None) -> outcome.Done[T]:
     """Returns the replayed result, or raises the exception for any other outcome."""
     key = request.key
     if isinstance(attempt, outcome.Replay):

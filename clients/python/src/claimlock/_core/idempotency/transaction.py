@@ -1,7 +1,5 @@
 """Stores a result only after the Django transactions around its work have committed."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import weakref

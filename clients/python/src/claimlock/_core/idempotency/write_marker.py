@@ -1,7 +1,5 @@
 """Queries the database for writes that Django does not see, such as those of the driver or of a database function."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tokens and wait budgets for acquiring claims and locks."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 

@@ -1,7 +1,5 @@
 """Cancels an ``async with`` block when its lock is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any
@@ -22,8 +20,7 @@ class CancelOnLoss:
     def start(self) -> None:
         self._task = asyncio.current_task()
         self._loop = asyncio.get_running_loop()
-        # Task.cancelling requires Python 3.11.
-        self._cancelling = self._task.cancelling() if hasattr(self._task, "cancelling") else 0  # type: ignore[union-attr]
+        self._cancelling = self._task.cancelling() if self._task else 0
         self._was_cancelled = False
         self._state.on_loss(self._on_loss)
 
@@ -43,5 +40,5 @@ class CancelOnLoss:
         self._state.remove_callback(self._on_loss)
         if task is None or not self._was_cancelled:
             return False
-        cancelled_externally = hasattr(task, "uncancel") and task.uncancel() > self._cancelling
+        cancelled_externally = task.uncancel() > self._cancelling
         return isinstance(error, asyncio.CancelledError) and not cancelled_externally

@@ -7,8 +7,6 @@ The stream is replaced when the server drains it, which is routine, and when it 
 reach the store. Only a broken stream ends ``end_on_close`` leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging

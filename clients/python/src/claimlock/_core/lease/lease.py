@@ -1,7 +1,5 @@
 """Schedules renewals and detects expiry. Runs on the core's loop; times are ``clock.monotonic`` seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging

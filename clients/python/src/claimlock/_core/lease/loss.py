@@ -1,20 +1,15 @@
 """Notifies threads and tasks that a lease is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import threading
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from ...errors import LeaseLost, Loss, LossReason
 from ...request import Duration
 from ..transport.wire import COMPLETED_BY_HOLDER, seconds
 from ..util import clock
-
-T = TypeVar("T")
 
 NOT_RENEWED = Loss(LossReason.NOT_RENEWED, "lease expired because no renewal succeeded")
 CLOSED = Loss(LossReason.RELEASED, "the client was closed")
@@ -110,7 +105,7 @@ class LossState:
         finally:
             self.remove_callback(notify)
 
-    async def race(self, work: Awaitable[T]) -> asyncio.Future[T]:
+    async def race[T](self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Runs the work, and cancels it at a loss. Check for a loss before reading the returned future."""
         task, lost = asyncio.ensure_future(work), asyncio.ensure_future(self.wait_async())
         try:

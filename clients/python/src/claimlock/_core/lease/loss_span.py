@@ -1,7 +1,5 @@
 """Records the loss of a lease in its holder's trace."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Call deadlines, and retries with the same token."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

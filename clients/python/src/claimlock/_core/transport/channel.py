@@ -4,13 +4,11 @@ It uses grpc's synchronous API, with futures that wake the core's loop. Unlike g
 it does not conflict with an application that uses grpc.aio on its own loops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import operator
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -74,7 +72,7 @@ _CONNECT_TIME = 2.0
 # Closing blocks the loop until grpc has finished cancelled calls, so an unused channel is closed after a delay.
 _CLOSE_DELAY = 1.0
 
-Metadata: TypeAlias = tuple[tuple[str, str], ...]
+type Metadata = tuple[tuple[str, str], ...]
 
 
 @dataclass(frozen=True)

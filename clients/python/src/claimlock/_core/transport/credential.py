@@ -1,7 +1,5 @@
 """The bearer credential, optionally reloaded from a file."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Parses the endpoint list, resolves its names and chooses where each new connection goes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -103,7 +101,7 @@ async def _resolve(host: str) -> list[str]:
     def look_up() -> None:
         try:
             found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             found = []
         post(loop, result.set_result, sorted({str(address[0]) for *_, address in found}))
 

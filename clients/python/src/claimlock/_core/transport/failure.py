@@ -1,7 +1,5 @@
 """Maps gRPC statuses and stream errors to exceptions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The adaptive concurrency limit and the retry budget for new work. See docs/operations/memory-and-overload.md."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict

@@ -5,8 +5,6 @@ ReleaseLock they are waiting for. Streams open on demand, and are replaced after
 draining, and with their channel. Calls on a broken stream are retried like unary RPCs on a broken connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

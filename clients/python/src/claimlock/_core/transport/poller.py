@@ -5,8 +5,6 @@ a thread. That thread runs a call's callbacks before it checks for other calls. 
 by waiting for the next call.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -7,8 +7,6 @@ grpc does not pause our reader thread. At the fork, it must not be inside grpc o
 would deadlock. The forking thread therefore holds that lock across the fork.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -16,7 +14,7 @@ import queue
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -24,9 +22,6 @@ from ..util import clock
 from ..util.event_loop import EventLoop
 from ..util.forks import grpc
 from . import failure, poller
-
-Sent = TypeVar("Sent", bound=Message)
-Received = TypeVar("Received", bound=Message)
 
 # Seconds that a fork waits for a blocked send before cancelling its stream, and then for the cancellation.
 _SEND_TIMEOUT = 2.0
@@ -109,7 +104,7 @@ def reset_after_fork() -> None:
     poller.set_forking(False)
 
 
-class QueuedMessage(Generic[Sent]):
+class QueuedMessage[Sent: Message]:
     """A message that can be taken once, either to send it or to cancel it."""
 
     __slots__ = ("_message",)
@@ -124,7 +119,7 @@ class QueuedMessage(Generic[Sent]):
         return None
 
 
-class _SendQueue(Generic[Sent]):
+class _SendQueue[Sent: Message]:
     """The request iterator that grpc's sender thread consumes."""
 
     def __init__(self, is_needed: Callable[[], bool]) -> None:
@@ -178,7 +173,7 @@ class _SendQueue(Generic[Sent]):
         return True
 
 
-class Stream(Generic[Sent, Received]):
+class Stream[Sent: Message, Received: Message]:
     """A bidirectional stream with a dedicated reader thread."""
 
     def __init__(

@@ -1,7 +1,5 @@
 """The TLS certificates and key, reloaded from their files."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from pathlib import Path

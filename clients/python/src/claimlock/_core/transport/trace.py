@@ -1,18 +1,15 @@
 """Propagates the W3C trace context, using OpenTelemetry if it is installed."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
 
-T = TypeVar("T")
 _HEADERS = ("traceparent", "tracestate")
 
 
@@ -51,7 +48,7 @@ def sampled_span() -> SpanContext | None:
     return None
 
 
-def detached(start: Callable[..., T], *args: object) -> T:
+def detached[T](start: Callable[..., T], *args: object) -> T:
     """Calls ``start`` without the current span and baggage, so that its tasks, threads and RPCs belong to no request.
 
     Other context variables are kept.

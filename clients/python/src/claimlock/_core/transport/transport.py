@@ -1,7 +1,5 @@
 """Chooses a channel for each call and stream, and replaces channels that fail."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

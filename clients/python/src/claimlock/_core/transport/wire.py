@@ -1,7 +1,5 @@
 """Converts between Python values and protobuf messages."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json
@@ -10,7 +8,7 @@ import os
 import platform
 import re
 from collections.abc import Iterable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from google.protobuf import duration_pb2, timestamp_pb2
 from google.protobuf.message import Message
@@ -59,7 +57,7 @@ def wait_of(message: Message) -> float:
 
 def when(timestamp: timestamp_pb2.Timestamp) -> datetime:
     """In UTC."""
-    return timestamp.ToDatetime(tzinfo=timezone.utc)
+    return timestamp.ToDatetime(tzinfo=UTC)
 
 
 @functools.cache

@@ -1,7 +1,5 @@
 """The client's clock. Leases and deadlines follow real time, even if a test uses freezegun or time-machine."""
 
-from __future__ import annotations
-
 import sys
 import time
 from functools import partial

@@ -1,13 +1,9 @@
 """Detects work that would run only after its claim is completed or its lock is released."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _ASYNC = (
     "{} is asynchronous, but is called synchronously, so it would never run: use AsyncClaimlock (client.as_async()), "
@@ -74,7 +70,7 @@ def _only_creates(function: Callable[..., object], generator: Any) -> bool:
     return generator.__name__ in inner.__code__.co_names or any(map(_is_generator, used))
 
 
-def check_result(value: T) -> T:
+def check_result[T](value: T) -> T:
     """Raises ``TypeError`` if a locked function returned work that would run outside the lock."""
     if error := _unstarted(value):
         raise error

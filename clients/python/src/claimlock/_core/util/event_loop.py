@@ -4,8 +4,6 @@ Every call wakes it twice. With ``call_soon_threadsafe``, a wake-up would take o
 another to resume its task. Here the selector runs the callbacks, so that their tasks resume in the same iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import selectors

@@ -1,7 +1,5 @@
 """Imports grpc with fork support enabled. The rest of the package must import it from here."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from typing import Any

@@ -5,8 +5,6 @@ interpreter is not fair: with eight of them, a wait can take a second. The waits
 switch interval, so a starved loop lowers that while it has urgent work.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -1,7 +1,5 @@
 """Adapts the client to gevent, whose monkey-patching turns its threads and grpc's into greenlets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,18 +1,14 @@
 """Runs a coroutine on the core's loop for another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from .event_loop import EventLoop
 
-T = TypeVar("T")
 
-
-class Job(Generic[T]):
+class Job[T]:
     """A coroutine that runs in its creator's context. ``on_done`` is called on the loop when it ends.
 
     Unlike ``asyncio.run_coroutine_threadsafe``, it needs no locks, and wakes the caller in the coroutine's last step.

@@ -1,7 +1,5 @@
 """Reads the text files that settings name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ...errors import BadSettings
