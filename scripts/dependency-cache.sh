@@ -28,9 +28,8 @@ case ${1:-} in
         [[ -e $missed ]] || exit 0
         rm "$missed"
         partial=$archive.$$
-        # Cargo compares modification times, which only the pax format stores exactly. Test binaries have no extension.
-        if mkdir -p "$directory" && tar --create --format pax --file "$partial" --exclude '*claimlock*' \
-            target/debug/{.fingerprint,build} target/debug/deps/*.*; then
+        # Cargo compares modification times, which only the pax format stores exactly.
+        if mkdir -p "$directory" && tar --create --format pax --file "$partial" --exclude '*claimlock*' target/debug/build; then
             rm -f "$prefix"-*.tar
             mv "$partial" "$archive"
         else

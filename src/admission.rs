@@ -180,7 +180,7 @@ impl Admission {
         let update = |change: &dyn Fn(usize) -> Option<usize>| {
             let withheld = &self.withheld;
             withheld
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, change)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, change)
                 .is_ok()
         };
         if latency > self.target_latency {

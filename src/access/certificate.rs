@@ -48,7 +48,11 @@ impl Name {
 /// The certificate's SANs; empty if it cannot be parsed.
 fn names(certificate: &[u8]) -> Vec<Name> {
     let read = Certificate::from_der(certificate).ok();
-    let names = read.and_then(|read| read.tbs_certificate.get::<SubjectAltName>().ok()?);
+    let names = read.and_then(|read| {
+        read.tbs_certificate()
+            .get_extension::<SubjectAltName>()
+            .ok()?
+    });
     let names = names.map(|(_critical, names)| names.0).unwrap_or_default();
     let names = names.iter().filter_map(|name| match name {
         GeneralName::DnsName(name) => Some(Name::new(Kind::Dns, name.as_str())),
@@ -62,7 +66,7 @@ fn names(certificate: &[u8]) -> Vec<Name> {
 /// The certificate's expiry time, which a connection can outlive.
 pub(super) fn until(certificate: &[u8]) -> Option<SystemTime> {
     let read = Certificate::from_der(certificate).ok()?;
-    Some(read.tbs_certificate.validity.not_after.to_system_time())
+    Some(read.tbs_certificate().validity().not_after.to_system_time())
 }
 
 /// A SAN pattern. Each DNS label or URI segment may contain one `*` or `{tenant}`.

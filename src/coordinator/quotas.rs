@@ -333,7 +333,7 @@ impl QuotaCounter {
             return Ok(None);
         };
         let increment = |now| (now < max).then(|| now + 1);
-        match self.0.fetch_update(Relaxed, Relaxed, increment) {
+        match self.0.try_update(Relaxed, Relaxed, increment) {
             Ok(_) => Ok(Some(QuotaGuard(self.0.clone()))),
             Err(_) => Err(Full),
         }

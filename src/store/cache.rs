@@ -312,7 +312,7 @@ pub(super) fn exported(fields: &mut Fields, as_of: Instant) -> Result<Record, Fa
         left: response.integer()?,
         status: i32::try_from(response.integer()?).map_err(internal_error)?,
         body_bytes: response.integer()?,
-        envelope: Some(response.bytes()?).filter(|_| response_kind == 1),
+        envelope: (response_kind == 1).then_some(response.bytes()?),
     };
     Ok(Record {
         as_of,

@@ -73,7 +73,7 @@ pub(crate) struct Connector {
 impl Connector {
     pub(crate) fn new(options: ConnectOptions) -> Result<Self, BadUrl> {
         // For dependencies that use the default. Fails harmlessly if one is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = Arc::unwrap_or_clone(claimlock_common::tls::provider()).install_default();
         let endpoint = Arc::new(Endpoint::parse(&options.url).map_err(|_| BadUrl)?);
         let mut info = endpoint
             .node_url

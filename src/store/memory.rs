@@ -49,7 +49,7 @@ impl MemoryState {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let take = |budget: i64| (budget >= bytes).then(|| budget - bytes);
         self.cache_budget
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, take)
             .is_ok()
     }
 

@@ -65,12 +65,12 @@ impl Options {
     }
 }
 
-/// The path of another binary of the workspace. Test binaries are one directory deeper.
+/// The path of another binary of the workspace. Test binaries are in `build/PACKAGE/HASH/out` below it.
 pub fn sibling_binary(name: &str) -> Result<PathBuf> {
     let program = std::env::current_exe().context("cannot locate this program")?;
     let directory = program.parent().unwrap_or(Path::new("."));
-    let directory = match directory.parent() {
-        Some(parent) if directory.ends_with("deps") => parent,
+    let directory = match directory.ancestors().nth(4) {
+        Some(profile) if directory.ends_with("out") => profile,
         _ => directory,
     };
     Ok(directory.join(name))

@@ -69,7 +69,6 @@ impl From<Failure> for Error {
 impl Error {
     /// Prints the error and returns the exit code: 0 for help, 1 for a local failure, 2 for a usage
     /// error, or a code listed in the subcommand's help.
-    #[must_use]
     pub fn report(&self) -> ExitCode {
         // Write errors are ignored because there is nowhere to report them.
         match self {

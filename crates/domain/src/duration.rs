@@ -69,27 +69,51 @@ const DAY: Duration = secs(24 * 3600);
 
 bounded!(
     /// How long a claim remains valid without renewal.
-    ClaimLease, "lease", MILLISECOND, HOUR, "1 ms to 1 h"
+    ClaimLease,
+    "lease",
+    MILLISECOND,
+    HOUR,
+    "1 ms to 1 h"
 );
 bounded!(
     /// How long a lock remains valid without renewal.
-    LockLease, "lease", MILLISECOND, DAY, "1 ms to 24 h"
+    LockLease,
+    "lease",
+    MILLISECOND,
+    DAY,
+    "1 ms to 24 h"
 );
 bounded!(
     /// Maximum time to wait for an in-flight claim to end.
-    ClaimWait, "wait", NONE, secs(60), "at most 60 s"
+    ClaimWait,
+    "wait",
+    NONE,
+    secs(60),
+    "at most 60 s"
 );
 bounded!(
     /// Maximum time to wait in a lock's queue.
-    LockWait, "wait", NONE, HOUR, "at most 1 h"
+    LockWait,
+    "wait",
+    NONE,
+    HOUR,
+    "at most 1 h"
 );
 bounded!(
     /// How long a lock stays taken after it was acquired, even if released sooner.
-    HoldAtLeast, "hold_at_least", NONE, DAY, "at most 24 h"
+    HoldAtLeast,
+    "hold_at_least",
+    NONE,
+    DAY,
+    "at most 24 h"
 );
 bounded!(
     /// How long a lock stays unavailable after its lease expires without a release.
-    LockDelay, "lock_delay", NONE, secs(60), "at most 60 s"
+    LockDelay,
+    "lock_delay",
+    NONE,
+    secs(60),
+    "at most 60 s"
 );
 
 impl Default for ClaimLease {

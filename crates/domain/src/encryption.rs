@@ -321,7 +321,7 @@ fn invalid_envelope() -> Failure {
     ))
 }
 
-fn encoding_error(error: postcard::Error) -> Failure {
+fn encoding_error(error: impl std::fmt::Display) -> Failure {
     Failure::Defect(Cause::new(format!(
         "invalid stored response encoding: {error}"
     )))

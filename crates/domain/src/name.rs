@@ -52,7 +52,9 @@ name!(
         if (1..=64).contains(&text.len()) && text.bytes().all(allowed) {
             return Ok(());
         }
-        Err(InvalidValue::invalid("tenant must be 1 to 64 characters from [A-Za-z0-9._-]"))
+        Err(InvalidValue::invalid(
+            "tenant must be 1 to 64 characters from [A-Za-z0-9._-]",
+        ))
     }
 );
 
@@ -129,7 +131,9 @@ name!(
     OperatorReason,
     |text| {
         if text.trim().is_empty() {
-            return Err(InvalidValue::invalid("reason is required for the audit log"));
+            return Err(InvalidValue::invalid(
+                "reason is required for the audit log",
+            ));
         }
         short_utf8(text, 1024, "reason")
     }

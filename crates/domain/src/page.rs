@@ -69,7 +69,7 @@ impl Position {
         if self.is_end() {
             return String::new();
         }
-        let fields = postcard::to_stdvec(self).expect("plain fields always serialize");
+        let fields = postcard::to_vec(self).expect("plain fields always serialize");
         let mut bytes = vec![VERSION];
         bytes.extend_from_slice(&fields);
         URL_SAFE_NO_PAD.encode(bytes)

@@ -3,7 +3,9 @@
 use super::digest::PartHasher;
 use super::failure::{InvalidValue, Violations};
 use super::limits::Limits;
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
 
 /// Ordered name-value pairs; names may repeat.
 pub type Headers = Vec<(String, Vec<u8>)>;
@@ -70,12 +72,14 @@ impl StoredResponse {
     }
 
     /// The same bytes as the derived `Serialize`, which would grow its buffer byte by byte.
-    pub(super) fn encode(&self) -> postcard::Result<Vec<u8>> {
-        let head = postcard::to_stdvec(&(self.status, &self.headers, self.body.len()))?;
+    pub(super) fn encode(&self) -> Result<Vec<u8>, SerializerError<Infallible, Infallible>> {
+        let head = postcard::to_vec(&(self.status, &self.headers, self.body.len()))?;
         Ok([&head[..], &self.body[..]].concat())
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+    pub(super) fn decode(
+        bytes: &[u8],
+    ) -> Result<Self, DeserializerError<UnexpectedEnd, Infallible>> {
         let (status, headers, body): (i32, Headers, &[u8]) = postcard::from_bytes(bytes)?;
         Ok(Self::stored(status, headers, body.to_vec()))
     }

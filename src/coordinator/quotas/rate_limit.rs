@@ -29,7 +29,7 @@ impl RateLimiter {
         let (interval, tolerance) = parameters(per_second, burst);
         let max_due = now + tolerance + nanos(MAX_BACKLOG);
         let increment = |due: u64| Some((due.max(now) + interval).min(max_due));
-        let _ = self.due.fetch_update(Relaxed, Relaxed, increment);
+        let _ = self.due.try_update(Relaxed, Relaxed, increment);
     }
 
     /// Admits a request or returns a retry delay.
@@ -44,7 +44,7 @@ impl RateLimiter {
             let due = due.max(now) + interval;
             (due <= now + tolerance).then_some(due)
         };
-        let Err(due) = self.due.fetch_update(Relaxed, Relaxed, increment) else {
+        let Err(due) = self.due.try_update(Relaxed, Relaxed, increment) else {
             return Ok(());
         };
         // Stagger retries: if all arrived together, only one would be admitted.
@@ -52,8 +52,7 @@ impl RateLimiter {
         let latest = now + nanos(MAX_RETRY_DELAY);
         let slot = |next_retry: u64| next_retry.max(free_at).min(latest);
         let next = |next_retry| Some(slot(next_retry) + interval);
-        let (Ok(next_retry) | Err(next_retry)) =
-            self.next_retry.fetch_update(Relaxed, Relaxed, next);
+        let (Ok(next_retry) | Err(next_retry)) = self.next_retry.try_update(Relaxed, Relaxed, next);
         Err(Duration::from_nanos(slot(next_retry).saturating_sub(now)))
     }
 }

@@ -210,7 +210,7 @@ where
             }
         }
         Poll::Ready(Ok(response.map(|body| AccountedBody {
-            body: Some(body).filter(|_| !is_full),
+            body: (!is_full).then_some(body),
             is_refused: is_full,
             call,
         })))

@@ -163,7 +163,7 @@ impl ConnectionState {
         let more = |credit| (credit < MAX_CREDIT).then_some(credit + 1);
         let before = self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, more);
         // Rejections are charged only without credit, so this is often enough.
         if before == Ok(0) {
             let rate_limiter = &self.limits.rate_limiter;
@@ -186,7 +186,7 @@ impl ConnectionState {
             let less = |credit: usize| credit.checked_sub(1);
             let paid = self
                 .credit
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, less);
             if paid.is_err() {
                 let now = Instant::now();
                 return self

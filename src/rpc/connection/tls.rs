@@ -77,7 +77,7 @@ impl CertificateValidity {
     /// certificate.
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
-        let validity = certificate.tbs_certificate.validity;
+        let validity = *certificate.tbs_certificate().validity();
         let (from, to) = (validity.not_before, validity.not_after.to_unix_duration());
         let now = Duration::from_secs(UnixTime::now().as_secs());
         Some(Self {
@@ -131,7 +131,7 @@ impl Certificates {
         let key = key.map_err(bad_key)?;
         let period = CertificateValidity::of(&chain[0]);
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = claimlock_common::tls::provider();
         let config = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()?;
         let config = match &files.clients {

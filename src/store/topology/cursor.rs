@@ -65,7 +65,7 @@ impl Cursor {
     /// The inverse of `split`.
     pub(in crate::store) fn join(cursor: Option<&Self>, mut keys: Vec<String>) -> Position {
         keys.extend(cursor.map(|cursor| {
-            let bytes = postcard::to_stdvec(cursor).expect("plain fields always serialize");
+            let bytes = postcard::to_vec(cursor).expect("plain fields always serialize");
             format!("{CONTEXT_PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
         }));
         Position {

@@ -118,8 +118,7 @@ async fn probe_times_out(times: usize) {
         let is_probe = words
             .get(4)
             .is_some_and(|key| key.starts_with(b"cl:probe{"));
-        let count =
-            || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+        let count = || left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
         (is_probe && count().is_ok()).then_some("ERR Connection timed out")
     };
     let url = redis.behind(rule).await;

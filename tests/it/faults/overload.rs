@@ -140,7 +140,7 @@ async fn stress_sheds_only_new_stub_calls_on_arrival() {
 
     let caller = async |n: usize| {
         let mut client = clients[n % CONNECTIONS].clone();
-        for round in 0.. {
+        for round in 0..u32::MAX {
             let request = within_a_second(acquire(&format!("{n}-{round}"), "b"));
             let _ = tokio::join!(client.acquire_lock(request), tokio::time::sleep(SECOND));
         }

@@ -120,7 +120,7 @@ impl TlsProxy {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(certificates.join("ca.pem"));
         roots.add(ca.unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = claimlock_common::tls::provider();
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
         Self::with(certificates, upstream, clients.build().unwrap()).await
     }
@@ -161,7 +161,7 @@ fn server_config(certificates: &Path, clients: Arc<dyn ClientCertVerifier>) -> S
     let file = |name: &str| certificates.join(name);
     let certificate = CertificateDer::from_pem_file(file("server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_file(file("server.key")).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = claimlock_common::tls::provider();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

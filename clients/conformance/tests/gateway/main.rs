@@ -573,9 +573,12 @@ async fn https_upstream_is_verified() {
     let gateway = Gateway::start(&server, &format!("https://{host}"), &flags).await;
     for (identity, expected) in [(untrusted, "502 upstream-unreachable"), (trusted, "201")] {
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let config = ServerConfig::builder()
-            .with_no_client_auth()
-            .with_single_cert(vec![identity.cert.into()], key);
+        let config =
+            ServerConfig::builder_with_provider(claimlock_client::internal::tls::provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth()
+                .with_single_cert(vec![identity.cert.into()], key);
         let mut caller = gateway.send(&keyed("k")).await;
         let (stream, _) = in_time(upstream.accept()).await.unwrap();
         if let Ok(stream) = TlsAcceptor::from(Arc::new(config.unwrap()))

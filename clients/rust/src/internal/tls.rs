@@ -27,6 +27,7 @@ const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.
 pub const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
 /// The cryptography of all TLS connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -65,13 +66,14 @@ impl SelfSigned {
     /// Returns `None` for any other certificate, which needs ordinary chain verification.
     pub fn find(presented: &CertificateDer<'_>, trusted: &[CertificateDer<'_>]) -> Option<Self> {
         let der = trusted.iter().find(|der| der[..] == presented[..])?;
-        let fields = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
-        (fields.subject == fields.issuer).then_some(Self(fields))
+        let certificate = x509_cert::Certificate::from_der(der).ok()?;
+        let fields = certificate.tbs_certificate();
+        (fields.subject() == fields.issuer()).then(|| Self(fields.clone()))
     }
 
     /// Checks the validity period and the extended key usage.
     pub fn verify(&self, usage: ObjectIdentifier, time: UnixTime) -> Result<(), CertificateError> {
-        let validity = self.0.validity;
+        let validity = self.0.validity();
         let not_before = UnixTime::since_unix_epoch(validity.not_before.to_unix_duration());
         let not_after = UnixTime::since_unix_epoch(validity.not_after.to_unix_duration());
         if time < not_before {
@@ -80,7 +82,7 @@ impl SelfSigned {
         if time > not_after {
             return Err(CertificateError::ExpiredContext { time, not_after });
         }
-        match self.0.get::<ExtendedKeyUsage>() {
+        match self.0.get_extension::<ExtendedKeyUsage>() {
             Ok(None) => Ok(()),
             Ok(Some((_, allowed))) if allowed.0.contains(&usage) => Ok(()),
             _ => Err(CertificateError::InvalidPurpose),
@@ -90,8 +92,8 @@ impl SelfSigned {
     /// The Common Name applies only without a subjectAltName (RFC 6125, section 6.4.4).
     fn matches_common_name(&self, name: &ServerName<'_>) -> bool {
         let name = name.to_str();
-        let mut attributes = self.0.subject.0.iter().flat_map(|part| part.0.iter());
-        matches!(self.0.get::<SubjectAltName>(), Ok(None))
+        let mut attributes = self.0.subject().iter();
+        matches!(self.0.get_extension::<SubjectAltName>(), Ok(None))
             && attributes.any(|attribute| {
                 let value = attribute.value.value();
                 attribute.oid == COMMON_NAME && value.eq_ignore_ascii_case(name.as_bytes())

@@ -43,7 +43,7 @@ impl SpanProcessor for CountingProcessor {
         static LOG_LIMIT: LogThrottle = LogThrottle::new(1, Duration::from_secs(60));
         let reserve = |queued| (queued < self.capacity).then_some(queued + 1);
         let order = Ordering::Relaxed;
-        if self.queued.fetch_update(order, order, reserve).is_ok() {
+        if self.queued.try_update(order, order, reserve).is_ok() {
             return self.inner.on_end(span);
         }
         let total = QUEUE_FULL.fetch_add(1, order) + 1;

@@ -205,7 +205,7 @@ fn compresses_only_if_it_pays() {
 #[test]
 fn bad_compressed_response_is_lost() {
     let (own, other, keyed) = (id("t", "s", "k"), id("t", "s", "u"), encryptor(&[NEW]));
-    let packed = compress(&postcard::to_stdvec(&response(&[0; 2000])).unwrap()).unwrap();
+    let packed = compress(&postcard::to_vec(&response(&[0; 2000])).unwrap()).unwrap();
     let with_length = |length: u32| [&[PLAIN][..], &length.to_be_bytes(), &packed[4..]].concat();
     let open = |inner: &[u8]| keyed.open_response(&own, &[COMPRESSED, inner].concat());
     let valid = with_length(2005);

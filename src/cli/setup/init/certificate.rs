@@ -108,17 +108,19 @@ impl Certificate {
     pub(in crate::cli) fn renew(&mut self, more_names: &[String]) -> Result<(), SettingsError> {
         let ca = fields(self.ca.as_deref().unwrap_or_default()).map_err(invalid("ca.crt"))?;
         let old = fields(&self.chain).map_err(invalid("tls.crt"))?;
-        if old.issuer != ca.subject {
+        if old.issuer() != ca.subject() {
             return Err(SettingsError::new(
                 "tls.crt is from another CA than ca/ca.crt; renew it with its issuer",
             ));
         }
-        if ca.validity.not_after.to_system_time() < now() + DAY * CERTIFICATE_DAYS {
+        if ca.validity().not_after.to_system_time() < now() + DAY * CERTIFICATE_DAYS {
             return Err(SettingsError::new(
                 "the CA expires within a year; replace it as docs/operations/tls.md describes",
             ));
         }
-        let listed = old.get::<SubjectAltName>().map_err(invalid("tls.crt"))?;
+        let listed = old
+            .get_extension::<SubjectAltName>()
+            .map_err(invalid("tls.crt"))?;
         let listed = listed.map(|(_, names)| names.0).unwrap_or_default();
         let names = Vec::from_iter(
             listed
@@ -168,7 +170,7 @@ impl Certificate {
 
     pub(in crate::cli) fn expiry(&self) -> Result<String, SettingsError> {
         let fields = fields(&self.chain).map_err(invalid("the certificate"))?;
-        Ok(fields.validity.not_after.to_string())
+        Ok(fields.validity().not_after.to_string())
     }
 
     pub(super) fn add_to(&self, files: &mut Files, server: &mut Directory) {
@@ -186,7 +188,10 @@ impl Certificate {
 
 fn fields(chain: &[u8]) -> Result<TbsCertificate, String> {
     let parsed = x509_cert::Certificate::from_der(&pem::certificates(chain)?[0]);
-    Ok(parsed.map_err(|error| error.to_string())?.tbs_certificate)
+    Ok(parsed
+        .map_err(|error| error.to_string())?
+        .tbs_certificate()
+        .clone())
 }
 
 fn host_name(name: &GeneralName) -> Option<String> {

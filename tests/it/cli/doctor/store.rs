@@ -200,7 +200,7 @@ async fn realtime_clock_skew_and_jumps() {
 
     let flags = format!("--store-timeout 1s --redis-url {}", redis.admin_url());
     let jumps = async {
-        for jump in 1.. {
+        for jump in 1..u32::MAX {
             redis.set_clock_offset(f64::from(jump) * 1000.0);
             tokio::time::sleep(Duration::from_millis(70)).await;
         }

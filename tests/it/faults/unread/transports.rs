@@ -48,7 +48,10 @@ impl Caller {
             let certificates = pem::certificates(&std::fs::read(ca).unwrap());
             roots.add_parsable_certificates(certificates.unwrap());
         }
-        let tls = ClientConfig::builder().with_root_certificates(roots);
+        let tls = ClientConfig::builder_with_provider(claimlock_common::tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls.with_no_client_auth());
         let client = Client::builder(TokioExecutor::new())
             .http2_only(transport != Transport::Http1)

@@ -53,8 +53,12 @@ impl Trust {
     /// Whether libpq's rules apply. They would bypass name constraints, which only rustls checks.
     fn is_lenient(&self, intermediates: &[CertificateDer<'_>]) -> bool {
         let is_unconstrained = |der| {
-            parse(der)
-                .is_ok_and(|it| matches!(it.tbs_certificate.get::<NameConstraints>(), Ok(None)))
+            parse(der).is_ok_and(|it| {
+                matches!(
+                    it.tbs_certificate().get_extension::<NameConstraints>(),
+                    Ok(None)
+                )
+            })
         };
         !self.private.is_empty()
             && (self.roots.roots.iter()).all(|root| root.name_constraints.is_none())
@@ -78,21 +82,24 @@ impl Verifier {
         trust: &Trust,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
-        let content = &server.tbs_certificate;
+        let content = server.tbs_certificate();
         let signed = content.to_der().or(Err(CertificateError::BadEncoding))?;
         let algorithms: Vec<_> = (self.algorithms.all.iter().copied())
-            .filter(|known| is_algorithm(&server.signature_algorithm, &known.signature_alg_id()))
+            .filter(|known| is_algorithm(server.signature_algorithm(), &known.signature_alg_id()))
             .collect();
         let is_trusted = trust.private.iter().any(|root| {
             root == server
-                || (root.tbs_certificate.subject == content.issuer
-                    && is_signed_by(root, &algorithms, &signed, server.signature.raw_bytes()))
+                || (root.tbs_certificate().subject() == content.issuer()
+                    && is_signed_by(root, &algorithms, &signed, server.signature().raw_bytes()))
         });
-        let is_for_servers = content.get::<ExtendedKeyUsage>().is_ok_and(|usages| {
-            usages.is_none_or(|(_, usages)| usages.0.contains(&ID_KP_SERVER_AUTH))
-        });
-        let not_before = UnixTime::since_unix_epoch(content.validity.not_before.to_unix_duration());
-        let not_after = UnixTime::since_unix_epoch(content.validity.not_after.to_unix_duration());
+        let is_for_servers = content
+            .get_extension::<ExtendedKeyUsage>()
+            .is_ok_and(|usages| {
+                usages.is_none_or(|(_, usages)| usages.0.contains(&ID_KP_SERVER_AUTH))
+            });
+        let not_before =
+            UnixTime::since_unix_epoch(content.validity().not_before.to_unix_duration());
+        let not_after = UnixTime::since_unix_epoch(content.validity().not_after.to_unix_duration());
         let time = now;
         if !is_trusted {
             Err(CertificateError::UnknownIssuer)
@@ -189,7 +196,8 @@ impl ServerCertVerifier for Verifier {
 pub(super) fn public_key(
     certificate: &CertificateDer<'_>,
 ) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
-    let key = parse(certificate)?.tbs_certificate.subject_public_key_info;
+    let certificate = parse(certificate)?;
+    let key = certificate.tbs_certificate().subject_public_key_info();
     Ok(key.to_der().or(Err(CertificateError::BadEncoding))?.into())
 }
 
@@ -198,12 +206,14 @@ fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, CertificateErr
 }
 
 fn is_v1(certificate: &Certificate) -> bool {
-    let content = &certificate.tbs_certificate;
-    content.version == Version::V1 && content.extensions.is_none()
+    let content = certificate.tbs_certificate();
+    content.version() == Version::V1 && content.extensions().is_none()
 }
 
 fn is_ca(certificate: &Certificate) -> bool {
-    let constraints = certificate.tbs_certificate.get::<BasicConstraints>();
+    let constraints = certificate
+        .tbs_certificate()
+        .get_extension::<BasicConstraints>();
     matches!(constraints, Ok(Some((_, constraints))) if constraints.ca)
 }
 
@@ -217,7 +227,7 @@ fn is_signed_by(
     message: &[u8],
     signature: &[u8],
 ) -> bool {
-    let key = &signer.tbs_certificate.subject_public_key_info;
+    let key = signer.tbs_certificate().subject_public_key_info();
     algorithms.iter().any(|algorithm| {
         is_algorithm(&key.algorithm, &algorithm.public_key_alg_id())
             && (algorithm.verify_signature(key.subject_public_key.raw_bytes(), message, signature))
@@ -228,8 +238,8 @@ fn is_signed_by(
 /// Compares the host with the DNS names as text. Without an alternative name of the host's own
 /// type (DNS or IP), the common name counts too.
 fn has_name_as_text(certificate: &Certificate, host: &ServerName<'_>) -> bool {
-    let content = &certificate.tbs_certificate;
-    let Ok(alternatives) = content.get::<SubjectAltName>() else {
+    let content = certificate.tbs_certificate();
+    let Ok(alternatives) = content.get_extension::<SubjectAltName>() else {
         return false;
     };
     let alternatives = alternatives.map(|(_, names)| names.0).unwrap_or_default();
@@ -239,7 +249,9 @@ fn has_name_as_text(certificate: &Certificate, host: &ServerName<'_>) -> bool {
         GeneralName::IpAddress(_) => is_ip,
         _ => false,
     });
-    let common_name = (content.subject.0.iter().flat_map(|names| names.0.iter()))
+    let common_name = content
+        .subject()
+        .iter()
         .find(|attribute| attribute.oid == COMMON_NAME && !has_own_type)
         .map(|attribute| attribute.value.value());
     let dns_names = alternatives.iter().filter_map(|name| match name {
