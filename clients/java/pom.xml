@@ -31,15 +31,15 @@
   </modules>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <grpc.version>1.83.1</grpc.version>
+    <grpc.version>1.86.0</grpc.version>
     <!-- The version that grpc-java depends on. Its generated code also runs on protobuf 4. -->
     <protobuf.version>3.25.9</protobuf.version>
-    <spring-boot.version>3.5.16</spring-boot.version>
-    <shedlock.version>6.10.0</shedlock.version>
-    <junit.version>5.12.2</junit.version>
+    <spring-boot.version>4.2.1</spring-boot.version>
+    <shedlock.version>7.12.0</shedlock.version>
+    <junit.version>6.1.3</junit.version>
   </properties>
 
   <dependencies>
@@ -60,16 +60,33 @@
   <build>
     <plugins>
       <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+            <configuration>
+              <rules>
+                <requireJavaVersion><version>${maven.compiler.release}</version></requireJavaVersion>
+                <requireMavenVersion><version>3.10</version></requireMavenVersion>
+              </rules>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
         <artifactId>maven-resources-plugin</artifactId>
-        <version>3.3.1</version>
+        <version>3.5.0</version>
       </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.14.1</version>
+        <version>3.16.0</version>
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
-        <version>3.5.4</version>
+        <version>3.7.0</version>
         <configuration>
           <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
           <!-- The tests wait for half of their time. -->
@@ -79,17 +96,16 @@
       </plugin>
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
-        <version>3.4.2</version>
+        <version>3.5.1</version>
       </plugin>
       <plugin>
         <groupId>com.diffplug.spotless</groupId>
         <artifactId>spotless-maven-plugin</artifactId>
-        <version>2.46.1</version>
+        <version>3.12.0</version>
         <configuration>
           <java>
             <googleJavaFormat>
-              <!-- The last version that runs on JDK 17. -->
-              <version>1.28.0</version>
+              <version>2.0.0</version>
             </googleJavaFormat>
           </java>
         </configuration>
@@ -99,11 +115,11 @@
 
   <profiles>
     <profile>
-      <id>boot4</id>
+      <id>boot3</id>
       <properties>
-        <spring-boot.version>4.0.10</spring-boot.version>
-        <shedlock.version>7.10.1</shedlock.version>
-        <junit.version>6.0.3</junit.version>
+        <spring-boot.version>3.5.16</spring-boot.version>
+        <shedlock.version>6.10.0</shedlock.version>
+        <junit.version>5.12.2</junit.version>
       </properties>
     </profile>
     <profile>
@@ -129,8 +145,7 @@
                 <path>
                   <groupId>com.google.errorprone</groupId>
                   <artifactId>error_prone_core</artifactId>
-                  <!-- The last version that runs on JDK 17. -->
-                  <version>2.42.0</version>
+                  <version>2.54.0</version>
                 </path>
               </annotationProcessorPaths>
             </configuration>

@@ -19,4 +19,4 @@ define shedlock shedlock.version
 mvn --batch-mode --quiet org.codehaus.mojo:versions-maven-plugin:2.18.0:update-properties \
     -DincludeProperties=spring-boot.version,shedlock.version -Dmaven.version.ignore='.*-.*'
 grep -oE '<(spring-boot|shedlock).version>[^<]+' ./*/pom.xml
-mvn --batch-mode --activate-profiles boot4 --projects '!conformance' --fail-at-end "$@" test
+mvn --batch-mode --projects '!conformance' --fail-at-end "$@" test

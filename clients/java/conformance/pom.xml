@@ -17,6 +17,21 @@
 
   <dependencyManagement>
     <dependencies>
+      <!-- The client's own versions. The starter's tests cover the ones that Spring Boot 4 selects. -->
+      <dependency>
+        <groupId>io.grpc</groupId>
+        <artifactId>grpc-bom</artifactId>
+        <version>${grpc.version}</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+      <dependency>
+        <groupId>com.google.protobuf</groupId>
+        <artifactId>protobuf-bom</artifactId>
+        <version>${protobuf.version}</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
       <dependency>
         <groupId>org.springframework.boot</groupId>
         <artifactId>spring-boot-dependencies</artifactId>
@@ -92,7 +107,7 @@
     <dependency>
       <groupId>com.stripe</groupId>
       <artifactId>stripe-java</artifactId>
-      <version>31.1.0</version>
+      <version>34.1.0</version>
       <scope>test</scope>
     </dependency>
     <dependency>
@@ -125,7 +140,7 @@
     <plugins>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
         <executions>
           <execution>
             <phase>package</phase>
@@ -154,17 +169,17 @@
                 <artifactItem>
                   <groupId>io.opentelemetry</groupId>
                   <artifactId>opentelemetry-api</artifactId>
-                  <version>1.68.0</version>
+                  <version>1.69.1</version>
                 </artifactItem>
                 <artifactItem>
                   <groupId>io.opentelemetry</groupId>
                   <artifactId>opentelemetry-context</artifactId>
-                  <version>1.68.0</version>
+                  <version>1.69.1</version>
                 </artifactItem>
                 <artifactItem>
                   <groupId>io.opentelemetry</groupId>
                   <artifactId>opentelemetry-common</artifactId>
-                  <version>1.68.0</version>
+                  <version>1.69.1</version>
                 </artifactItem>
               </artifactItems>
               <stripVersion>true</stripVersion>

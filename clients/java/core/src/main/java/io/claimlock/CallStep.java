@@ -206,12 +206,11 @@ final class CallStep<T, X extends Exception> extends Step<T> {
     for (int failures = 0; ; failures++) {
       long triedAt = now();
       try {
-        return database.useDespiteInterrupt(
-            sql -> {
-              // The wait for a busy pool does not count.
-              recordDeadline += now() - triedAt;
-              return write.send(sql);
-            });
+        return database.useDespiteInterrupt(sql -> {
+          // The wait for a busy pool does not count.
+          recordDeadline += now() - triedAt;
+          return write.send(sql);
+        });
       } catch (Throwable e) {
         if (!Sql.isTransient(e)) {
           throw e;

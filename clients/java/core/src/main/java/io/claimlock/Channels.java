@@ -23,6 +23,7 @@ import java.util.function.Consumer;
  * Owns the gRPC channel, and replaces it after a failure. The new one uses the next endpoint and
  * the current TLS files, and is not subject to gRPC's reconnect backoff of up to two minutes.
  */
+@SuppressWarnings("ReferenceEquality") // A replacement is a new instance.
 final class Channels {
   /** Fits the largest response that a server can be configured to store. */
   private static final int MAX_MESSAGE = 80 * 1024 * 1024;
@@ -55,7 +56,7 @@ final class Channels {
 
   Channels(Settings settings) {
     endpoints = settings.endpoints;
-    tls = endpoints.get(0).getScheme().equals("https") ? new TlsFiles(settings) : null;
+    tls = endpoints.getFirst().getScheme().equals("https") ? new TlsFiles(settings) : null;
     customizer = settings.channelCustomizer;
     next = ThreadLocalRandom.current().nextInt(endpoints.size());
     primary = null;

@@ -346,15 +346,12 @@ public final class Claim extends Lease implements ClaimResult, Steps {
    */
   public void abandon(Effect effect, String reason) {
     Effect actual = endSteps().isEmpty() ? effect : unresolvedEffect();
-    session.end(
-        () -> {
-          // Notify running work first, because another caller may hold the claim after the call.
-          lose(
-              new LeaseLostException(
-                  LeaseLostException.Reason.RELEASED, "the claim was abandoned"));
-          abandon(session, request, actual, reason, renewer.clock.span);
-          return null;
-        });
+    session.end(() -> {
+      // Notify running work first, because another caller may hold the claim after the call.
+      lose(new LeaseLostException(LeaseLostException.Reason.RELEASED, "the claim was abandoned"));
+      abandon(session, request, actual, reason, renewer.clock.span);
+      return null;
+    });
   }
 
   /**

@@ -130,11 +130,10 @@ public final class DistributedLock extends Lease implements Fenceable {
     RenewLockResponse response;
     try {
       response =
-          renewer.clock.cancelOnLoss(
-              context -> {
-                call.cancellation = context;
-                return call.send(0, false);
-              });
+          renewer.clock.cancelOnLoss(context -> {
+            call.cancellation = context;
+            return call.send(0, false);
+          });
     } catch (CallException e) {
       checkOwned();
       throw e;
@@ -241,11 +240,10 @@ public final class DistributedLock extends Lease implements Fenceable {
   }
 
   Duration releaseEvenIfLost() {
-    return session.end(
-        () -> {
-          finish();
-          return release(session, request, renewer.clock.span);
-        });
+    return session.end(() -> {
+      finish();
+      return release(session, request, renewer.clock.span);
+    });
   }
 
   /**
@@ -287,13 +285,12 @@ public final class DistributedLock extends Lease implements Fenceable {
     outlivesClient = true;
     renewer.clock.isExpiryPlanned = () -> !isRunning;
     whenLost()
-        .thenRun(
-            () -> {
-              // Running work may still release it while the client is closing.
-              if (!session.closing.equals(renewer.clock.loss())) {
-                finish();
-              }
-            });
+        .thenRun(() -> {
+          // Running work may still release it while the client is closing.
+          if (!session.closing.equals(renewer.clock.loss())) {
+            finish();
+          }
+        });
   }
 
   @Override

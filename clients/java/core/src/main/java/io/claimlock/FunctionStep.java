@@ -77,18 +77,18 @@ final class FunctionStep<I, R> extends Step<R> {
         pending.addSuppressed(second);
         throw pending;
       }
-      switch (text(reply, "action")) {
+      return switch (text(reply, "action")) {
         case "replay" -> {
           Session.LOG.log(
               Level.WARNING, "a run of function " + reference + " failed, but it has a result", e);
-          return reply;
+          yield reply;
         }
         case "discard" -> {
           claim.resolve(this);
           throw e;
         }
         default -> throw pending("function", e);
-      }
+      };
     }
   }
 }

@@ -112,7 +112,7 @@ final class LeaseClock {
     var context = Context.current().fork().withCancellation();
     var returned = new CompletableFuture<Void>();
     // anyOf removes its listener afterwards, so a long-lived lease does not keep one for each call.
-    var unused = CompletableFuture.anyOf(listen(), returned).thenRun(context::close);
+    var _ = CompletableFuture.anyOf(listen(), returned).thenRun(context::close);
     try {
       return call.apply(context);
     } finally {

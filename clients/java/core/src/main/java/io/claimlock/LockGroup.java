@@ -39,7 +39,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
     Collection<LockOptions> sorted = sortedAndDistinct(resources);
     long deadline = Durations.now() + Durations.nanos(Durations.toProto(maxWait));
     var waiting = Context.current().fork().withCancellation();
-    var unused = firstLoss.thenAccept(waiting::cancel);
+    var _ = firstLoss.thenAccept(waiting::cancel);
     var tokens = new HashMap<String, Long>();
     var fixed = new ArrayList<DistributedLock>();
     try {
@@ -53,7 +53,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
           fixed.add(lock);
         }
       }
-      unused = firstLoss.thenRun(this::propagateLoss);
+      var _ = firstLoss.thenRun(this::propagateLoss);
       // The earlier locks have used part of their leases. The caller gets the whole of each.
       fixed.forEach(lock -> lock.renewer.stopRenewals());
       renewAll(fixed, null);
@@ -142,7 +142,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
 
   /** Completes with the first loss, on a background thread. */
   public CompletionStage<LeaseLostException> whenLost() {
-    return firstLoss.minimalCompletionStage().thenApply(ignored -> propagateLoss());
+    return firstLoss.minimalCompletionStage().thenApply(_ -> propagateLoss());
   }
 
   /** Calls {@link Lease#markRunning} on every lock. */
@@ -184,7 +184,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
     long limitedUntil = Durations.now() + Rpc.ATTEMPT_TIMEOUT;
     var calls = new ArrayList<CompletableFuture<Void>>();
     for (DistributedLock lock : members) {
-      var unused = tryAcquireUninterruptibly(slots, limitedUntil - Durations.now(), NANOSECONDS);
+      var _ = tryAcquireUninterruptibly(slots, limitedUntil - Durations.now(), NANOSECONDS);
       Runnable task = StepSpan.inCurrentTrace.apply(() -> call.accept(lock));
       var started = runAsync(task, lock.session.listeners);
       calls.add(started.whenComplete((result, error) -> slots.release()));

@@ -20,6 +20,7 @@ public class NoEffectException extends RuntimeException {
   /**
    * True only for the first claim or step to ask, because the work around it may have had effects.
    */
+  @SuppressWarnings("ReferenceEquality")
   synchronized boolean frees(Object owner) {
     if (innermost == null) {
       innermost = owner;

@@ -63,7 +63,7 @@ final class PoolWait {
     this.pool = pool;
     this.patience = patience;
     probe = PoolProbe.of(pool.dataSource);
-    activity = ACTIVITY.computeIfAbsent(probe.pool, unused -> new Activity());
+    activity = ACTIVITY.computeIfAbsent(probe.pool, _ -> new Activity());
     timeout =
         switch (patience) {
           case BRIEF -> BRIEF_TIME;

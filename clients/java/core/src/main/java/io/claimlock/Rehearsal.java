@@ -271,7 +271,7 @@ public final class Rehearsal<R> {
       try {
         Stored stored = encoder.run();
         checkState(stored.json().getBytes(UTF_8).length <= MAX_BYTES, "the limit is 64 KiB");
-        var unused = new Gson().getAdapter(JsonElement.class).fromJson(stored.json());
+        var _ = new Gson().getAdapter(JsonElement.class).fromJson(stored.json());
         return stored;
       } catch (IOException | RuntimeException e) {
         throw mistake(what + " cannot be stored: " + e.getMessage(), e);

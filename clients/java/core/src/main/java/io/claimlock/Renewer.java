@@ -181,7 +181,7 @@ final class Renewer {
     if (mayHaveEndedLeases) {
       wasDisconnected = true;
       // Only the lock delay still excludes others, and the server may have noticed 3 s earlier.
-      long safeFor = Math.min(Math.max(0, lockDelay - 3 * SECOND), 2 * SECOND);
+      long safeFor = Math.clamp(lockDelay - 3 * SECOND, 0, 2 * SECOND);
       limitTo(Math.min(streamLimit, now() + safeFor));
     } else if (streams.isEmpty() && !wasDisconnected) {
       limitTo(LeaseClock.NEVER);

@@ -111,8 +111,10 @@ public final class Resumer implements AutoCloseable {
       Thread.currentThread().interrupt();
     }
     if (!tickets.isEmpty()) {
-      String message = "the resumer has stopped waiting for %d functions, which stay unfinished";
-      Session.LOG.log(Level.WARNING, message.formatted(tickets.size()));
+      Session.LOG.log(
+          Level.WARNING,
+          "the resumer has stopped waiting for %d functions, which stay unfinished"
+              .formatted(tickets.size()));
     }
   }
 
@@ -143,10 +145,11 @@ public final class Resumer implements AutoCloseable {
       warnAt = now() + FULL_REPEAT;
       runs = List.copyOf(tickets.values());
     }
-    String message =
-        "the resumer is full, and starts no other function: all %d places have runs that may be"
-            + " waiting for a lock, a provider or a dead database connection: %s";
-    Session.LOG.log(Level.WARNING, message.formatted(runs.size(), runs));
+    Session.LOG.log(
+        Level.WARNING,
+        ("the resumer is full, and starts no other function: all %d places have runs that may be"
+                + " waiting for a lock, a provider or a dead database connection: %s")
+            .formatted(runs.size(), runs));
   }
 
   /** Waits for the next poll or the end of a run. Returns false once the resumer is closed. */

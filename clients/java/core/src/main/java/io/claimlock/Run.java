@@ -124,8 +124,10 @@ non-sealed class Run implements Steps, StepContext {
 
   private synchronized void enter(String name) {
     if (hasResult) {
-      String message = "step \"%s\" did not run and will not be resumed: function %s had returned";
-      Session.LOG.log(Level.ERROR, message.formatted(name, text(function, "id")));
+      Session.LOG.log(
+          Level.ERROR,
+          "step \"%s\" did not run and will not be resumed: function %s had returned"
+              .formatted(name, text(function, "id")));
     }
     if (isStepRunning || hasEnded) {
       var error =

@@ -208,7 +208,7 @@ final class Session {
     timer.setRemoveOnCancelPolicy(true);
     // Adding a task wakes the thread only if no other is due earlier. Most tasks are due in a
     // second or more and soon cancelled, so this one saves a wake-up for each.
-    var unused = timer.scheduleWithFixedDelay(() -> {}, 1, 1, SECONDS);
+    var _ = timer.scheduleWithFixedDelay(() -> {}, 1, 1, SECONDS);
     return timer;
   }
 

@@ -63,7 +63,7 @@ abstract class Step<T> {
     if (!UTF_8.newEncoder().canEncode(stored.json())) {
       throw new IllegalStateException("the JSON of \"" + name + "\" has an unpaired surrogate");
     }
-    T unused = codec.decoder().apply(stored);
+    var _ = codec.decoder().apply(stored);
     return stored;
   }
 

@@ -110,11 +110,10 @@ class ClaimlockTest {
             .settings()
             // Too short for a retry, which would use a new connection.
             .callTimeout(Duration.ofMillis(4900))
-            .customizeChannel(
-                builder -> {
-                  channels.incrementAndGet();
-                  builder.intercept(onSent("Claim", sent::release));
-                });
+            .customizeChannel(builder -> {
+              channels.incrementAndGet();
+              builder.intercept(onSent("Claim", sent::release));
+            });
     var threads = Executors.newCachedThreadPool();
     try (var busy = new Claimlock(settings)) {
       var lease = Duration.ofMinutes(5);
@@ -256,12 +255,9 @@ class ClaimlockTest {
           Thread.interrupted();
           throw e;
         };
-    assertThatThrownBy(
-            () ->
-                client.idempotent(
-                    outer,
-                    Codec.TEXT,
-                    claim -> client.idempotent(inner, Codec.TEXT, declined).value()))
+    assertThatThrownBy(() ->
+            client.idempotent(
+                outer, Codec.TEXT, claim -> client.idempotent(inner, Codec.TEXT, declined).value()))
         .isInstanceOf(NoEffectException.class);
     assertThat(replayOf(client, inner.maxWait(BACKGROUND_WAIT))).isEqualTo("ran again");
     assertThat(client.claim(outer)).isInstanceOf(ClaimResult.Uncertain.class);
@@ -331,7 +327,7 @@ class ClaimlockTest {
       assertThatThrownBy(lock::checkHeld).hasMessageContaining("RELEASED");
       assertThatThrownBy(lock::renew).hasMessageContaining("RELEASED");
     }
-    try (var unused = client.adoptLock(ticket)) {
+    try (var _ = client.adoptLock(ticket)) {
       assertThat(client.tryLock(options)).isEmpty();
     }
     assertThat(client.tryLock(options)).isPresent();

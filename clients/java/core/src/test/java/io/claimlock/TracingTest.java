@@ -142,7 +142,7 @@ class TracingTest implements SpanProcessor {
     try (var server = new TestServer(directory);
         var client = new Claimlock(server.settings().customizeChannel(c -> c.intercept(tracing)))) {
       client.ping(Duration.ofSeconds(30));
-      try (var unused = root.makeCurrent()) {
+      try (var _ = root.makeCurrent()) {
         request.run(client, server);
       }
       assertThat(requestEnded.complete(null)).as("did not wait for the processor").isTrue();

@@ -44,9 +44,8 @@ public class Charges {
       properties.put("claimlock.http.shared", true);
       properties.put("claimlock.http.on-lease-over", "take-over");
     } else if (args[0].equals("redis")) {
-      application.addInitializers(
-          (GenericApplicationContext context) ->
-              context.registerBean(RedisFilter.class, () -> new RedisFilter(args[2])));
+      application.addInitializers((GenericApplicationContext context) ->
+          context.registerBean(RedisFilter.class, () -> new RedisFilter(args[2])));
     }
     application.setDefaultProperties(properties);
     try (var context = application.run()) {

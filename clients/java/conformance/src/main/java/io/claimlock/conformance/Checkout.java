@@ -99,12 +99,11 @@ public final class Checkout extends HttpServlet {
         new IdempotencyOptions(OnLeaseOver.TAKE_OVER)
             .scope(Orders::user)
             .claim(claim -> claim.lease(LEASE))
-            .onError(
-                (error, request) -> {
-                  if (error instanceof CallPendingException pending) {
-                    send("hook", IdempotencyFilter.requireClaim(request), pending.reference());
-                  }
-                });
+            .onError((error, request) -> {
+              if (error instanceof CallPendingException pending) {
+                send("hook", IdempotencyFilter.requireClaim(request), pending.reference());
+              }
+            });
 
     Registry.disableRegistry();
     var tomcat = new Tomcat();
@@ -293,11 +292,10 @@ public final class Checkout extends HttpServlet {
   private static JsonElement fence(Steps steps, String name) throws SQLException {
     try (var lock = client.lock(LockOptions.resource(name).lease(LEASE))) {
       send("locked", steps, "");
-      return transaction(
-          tx -> {
-            lock.fence(tx);
-            return insert(steps, tx);
-          });
+      return transaction(tx -> {
+        lock.fence(tx);
+        return insert(steps, tx);
+      });
     }
   }
 

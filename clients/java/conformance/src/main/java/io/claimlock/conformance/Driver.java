@@ -218,12 +218,11 @@ public final class Driver {
     var worker = Thread.currentThread();
     lease
         .whenLost()
-        .thenRun(
-            () -> {
-              if (isClosing) {
-                worker.interrupt();
-              }
-            });
+        .thenRun(() -> {
+          if (isClosing) {
+            worker.interrupt();
+          }
+        });
     Command end = ending.take();
     if (end.text("do").equals("fail")) {
       throw end.text("effect").equals("NONE") ? new NoEffectException("failed") : new WorkFailed();
@@ -242,7 +241,7 @@ public final class Driver {
     } catch (InterruptedException e) {
       emit(command, "cancelled", "fencingToken", token);
       if (lingering.remove(command.text("as"), true)) {
-        var unused = Uninterruptibles.takeUninterruptibly(ending);
+        var _ = Uninterruptibles.takeUninterruptibly(ending);
       }
     }
     return Map.of("outcome", "done");
@@ -305,21 +304,22 @@ public final class Driver {
   }
 
   private Object outcome(Command command, ClaimResult result) {
-    if (result instanceof Claim claim) {
-      var claimed = grant(command, claim);
-      claimed.put("outcome", "claimed");
-      return claimed;
-    } else if (result instanceof ClaimResult.Replay replay) {
-      return replay(replay.response().orElse(null));
-    } else if (result instanceof ClaimResult.InFlight inFlight) {
-      return Map.of(
-          "outcome", "in_flight",
-          "retryAfterMs", inFlight.retryAfter().toMillis(),
-          "leaseLeftMs", inFlight.leaseLeft().toMillis());
-    } else if (result instanceof ClaimResult.Mismatch mismatch) {
-      return Map.of("outcome", "mismatch", "operation", mismatch.operation());
-    }
-    return Map.of("outcome", "uncertain");
+    return switch (result) {
+      case Claim claim -> {
+        var claimed = grant(command, claim);
+        claimed.put("outcome", "claimed");
+        yield claimed;
+      }
+      case ClaimResult.Replay replay -> replay(replay.response().orElse(null));
+      case ClaimResult.InFlight inFlight ->
+          Map.of(
+              "outcome", "in_flight",
+              "retryAfterMs", inFlight.retryAfter().toMillis(),
+              "leaseLeftMs", inFlight.leaseLeft().toMillis());
+      case ClaimResult.Mismatch mismatch ->
+          Map.of("outcome", "mismatch", "operation", mismatch.operation());
+      case ClaimResult.Uncertain _ -> Map.of("outcome", "uncertain");
+    };
   }
 
   private static Map<String, Object> replay(StoredResponse response) {

@@ -297,6 +297,6 @@ class OrderController {
   }
 
   private CompletableFuture<Void> gate(String name) {
-    return gates.computeIfAbsent(name, unused -> new CompletableFuture<>());
+    return gates.computeIfAbsent(name, _ -> new CompletableFuture<>());
   }
 }

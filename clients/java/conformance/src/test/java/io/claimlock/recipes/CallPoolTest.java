@@ -87,7 +87,7 @@ class CallPoolTest {
   void namesStarvation(DataSource source, Duration timeout, Class<?> type) throws Exception {
     CallPool pool =
         timeout == null ? CallPool.of(source) : CallPool.of(source).starvationTimeout(timeout);
-    try (Connection unused = source.getConnection()) {
+    try (var _ = source.getConnection()) {
       assertThatThrownBy(() -> charge(key, pool, r -> "too early"))
           .isInstanceOf(type)
           .hasMessageContainingAll("pool starvation", "separate pool");
@@ -153,7 +153,7 @@ class CallPoolTest {
       Callable<Void> queries =
           () -> {
             while (System.nanoTime() < end) {
-              try (Connection unused = source.getConnection()) {
+              try (var _ = source.getConnection()) {
                 Thread.sleep(200);
               } catch (SQLTransientConnectionException e) {
                 // The application's own waits reach the pool's limit too.
@@ -162,7 +162,7 @@ class CallPoolTest {
             return null;
           };
       for (int i = 0; i < 20; i++) {
-        var unused = threads.schedule(queries, 10L * i, MILLISECONDS);
+        var _ = threads.schedule(queries, 10L * i, MILLISECONDS);
       }
       Thread.sleep(300);
       CallPool pool =
@@ -200,7 +200,7 @@ class CallPoolTest {
                   taken.close();
                   return "";
                 };
-            var unused = threads.schedule(release, 1500, MILLISECONDS);
+            var _ = threads.schedule(release, 1500, MILLISECONDS);
             return "paid";
           };
       assertThat(charge(key, CallPool.of(source).starvationTimeout(SHORT), run)).isEqualTo("paid");

@@ -44,13 +44,12 @@ class CheckoutConfiguration {
                       provider.recover(cart));
               if (!charge.paid())
                 return null; // A decline is a result. An exception means "try again".
-              return transactions.execute(
-                  tx ->
-                      steps.once(
-                          new JpaTransaction(entities),
-                          "order",
-                          StepCodec.LONG,
-                          () -> orders.save(new Order(cart, charge.id())).getId()));
+              return transactions.execute(tx ->
+                  steps.once(
+                      new JpaTransaction(entities),
+                      "order",
+                      StepCodec.LONG,
+                      () -> orders.save(new Order(cart, charge.id())).getId()));
             })
         .strict();
   }

@@ -48,11 +48,9 @@ class ResumableTest {
   /** Returns a function with unfinished checkouts that are due, and have been charged. */
   private Resumable<String, String> crashed(int count, Resumable.Body<String, String> rest) {
     for (int i = 0; i < count; i++) {
-      assertThatThrownBy(
-              () ->
-                  attempt(
-                      UUID.randomUUID().toString(),
-                      claim -> function(null).run(claim, database, "")))
+      assertThatThrownBy(() ->
+              attempt(
+                  UUID.randomUUID().toString(), claim -> function(null).run(claim, database, "")))
           .isInstanceOf(CallPendingException.class);
     }
     return function(rest);

@@ -217,9 +217,8 @@ class SpringApplicationTest {
   private static ConfigurableApplicationContext startWith(DataSource primary, int size) {
     return new SpringApplicationBuilder(ClaimlockAutoConfiguration.class)
         .web(WebApplicationType.NONE)
-        .initializers(
-            (GenericApplicationContext beans) ->
-                beans.registerBean(DataSource.class, () -> primary))
+        .initializers((GenericApplicationContext beans) ->
+            beans.registerBean(DataSource.class, () -> primary))
         .run("--claimlock.call-pool-size=" + size);
   }
 
@@ -275,22 +274,21 @@ class SpringApplicationTest {
                         insert();
                         throw new DeclinedException();
                       });
-          return shop.transaction(
-              () -> {
-                insert();
-                try {
-                  return switch (kind) {
-                    case "no step" -> throw new DeclinedException();
-                    case "nested" -> shop.transaction(step);
-                    default -> step.call();
-                  };
-                } catch (DeclinedException e) {
-                  if (kind.equals("caught")) {
-                    return 0L;
-                  }
-                  throw kind.equals("replaced") ? new DeclinedException() : e;
-                }
-              });
+          return shop.transaction(() -> {
+            insert();
+            try {
+              return switch (kind) {
+                case "no step" -> throw new DeclinedException();
+                case "nested" -> shop.transaction(step);
+                default -> step.call();
+              };
+            } catch (DeclinedException e) {
+              if (kind.equals("caught")) {
+                return 0L;
+              }
+              throw kind.equals("replaced") ? new DeclinedException() : e;
+            }
+          });
         };
     HttpResponse<String> reply = send("POST", "/checkout").join();
     assertThat(reply.statusCode()).as(reply.body()).isEqualTo(status);
@@ -339,13 +337,12 @@ class SpringApplicationTest {
     Resumable.Body<Cart, Long> body =
         (steps, cart) -> {
           steps.callOnceOn(calls, "charge", TEXT, r -> "" + charges.add(r), r -> Optional.empty());
-          return shop.transaction(
-              () -> {
-                if (tries.incrementAndGet() == 1 && !kind.equals("outer transaction")) {
-                  TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
-                }
-                return steps.once(new JpaTransaction(entities), "order", LONG, () -> insert().id);
-              });
+          return shop.transaction(() -> {
+            if (tries.incrementAndGet() == 1 && !kind.equals("outer transaction")) {
+              TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+            }
+            return steps.once(new JpaTransaction(entities), "order", LONG, () -> insert().id);
+          });
         };
     var checkout = Resumable.of(kind, StepJson.of(Cart.class, new ObjectMapper()), LONG, body);
     if (kind.equals("annotations")) {
@@ -369,14 +366,10 @@ class SpringApplicationTest {
     var tx = new JpaTransaction(entities);
     handler =
         claim ->
-            shop.transaction(
-                () ->
-                    entities.contains(
-                        claim.once(
-                            tx,
-                            "order",
-                            StepJson.of(Purchase.class),
-                            SpringApplicationTest::insert)));
+            shop.transaction(() ->
+                entities.contains(
+                    claim.once(
+                        tx, "order", StepJson.of(Purchase.class), SpringApplicationTest::insert)));
     assertThat(send("POST", "/checkout").join().body()).isEqualTo("false");
     assertThat(rows()).isOne();
   }

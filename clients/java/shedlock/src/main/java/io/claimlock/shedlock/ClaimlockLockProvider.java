@@ -72,15 +72,14 @@ public final class ClaimlockLockProvider implements LockProvider {
     long keepUntil = System.nanoTime() + (atLeast.compareTo(limit) > 0 ? atLeast.toNanos() : 0);
     return client
         .tryLock(options)
-        .map(
-            lock -> {
-              lock.markRunning();
-              if (lock.isLost()) {
-                // This throws, so the job does not start.
-                lock.close();
-              }
-              return new HeldLock(configuration, lock, keepUntil);
-            });
+        .map(lock -> {
+          lock.markRunning();
+          if (lock.isLost()) {
+            // This throws, so the job does not start.
+            lock.close();
+          }
+          return new HeldLock(configuration, lock, keepUntil);
+        });
   }
 
   private static final class HeldLock extends AbstractSimpleLock {

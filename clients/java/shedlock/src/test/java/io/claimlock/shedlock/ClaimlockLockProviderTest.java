@@ -82,7 +82,7 @@ class ClaimlockLockProviderTest {
   @Test
   void aJobIsSkippedWhileItsLockIsHeld() {
     var runs = new AtomicInteger();
-    try (var unused = client.lock(LockOptions.resource("report"))) {
+    try (var _ = client.lock(LockOptions.resource("report"))) {
       jobs.report(runs::incrementAndGet);
     }
     assertThat(runs).hasValue(0);
@@ -141,11 +141,10 @@ class ClaimlockLockProviderTest {
   @Test
   void anExtendedLockIsHeldUntilTheJobEnds() {
     var report = LockOptions.resource("report");
-    jobs.report(
-        () -> {
-          LockExtender.extendActiveLock(Duration.ofMinutes(5), Duration.ZERO);
-          assertThat(client.tryLock(report)).isEmpty();
-        });
+    jobs.report(() -> {
+      LockExtender.extendActiveLock(Duration.ofMinutes(5), Duration.ZERO);
+      assertThat(client.tryLock(report)).isEmpty();
+    });
     client.lock(report).close();
   }
 }

@@ -83,7 +83,7 @@ final class AnnotatedMethod {
 
   static AnnotatedMethod of(Method method, Class<?> type) {
     return CACHE.computeIfAbsent(
-        new MethodClassKey(method, type), unused -> new AnnotatedMethod(method, type));
+        new MethodClassKey(method, type), _ -> new AnnotatedMethod(method, type));
   }
 
   <A extends Annotation> A annotation(Class<A> type) {

@@ -55,6 +55,7 @@ final class HealthRegistrar implements ImportBeanDefinitionRegistrar {
     }
   }
 
+  @SuppressWarnings("ReferenceEquality")
   static <T> T implement(Class<T> indicator, BeanFactory beans) {
     ClassLoader loader = indicator.getClassLoader();
     Class<?> health = ClassUtils.resolveClassName(indicator.getPackageName() + ".Health", loader);

@@ -23,15 +23,14 @@ public final class JdbcTransaction implements BoundExecutor<RuntimeException> {
     Assert.state(
         TransactionSynchronizationManager.isActualTransactionActive(),
         "no open transaction: call once and fence under @Transactional; pass callOnce a DataSource");
-    return jdbc.execute(
-        (Connection connection) -> {
-          Assert.state(
-              ManagedConnections.contain(connection),
-              "this JdbcTemplate's DataSource is not part of the open transaction, so the step's"
-                  + " record would not commit with its writes: use the transaction manager's own"
-                  + " DataSource, and pass callOnce a separate pool with autocommit");
-          return SqlExecutor.of(connection).execute(sql, parameters);
-        });
+    return jdbc.execute((Connection connection) -> {
+      Assert.state(
+          ManagedConnections.contain(connection),
+          "this JdbcTemplate's DataSource is not part of the open transaction, so the step's"
+              + " record would not commit with its writes: use the transaction manager's own"
+              + " DataSource, and pass callOnce a separate pool with autocommit");
+      return SqlExecutor.of(connection).execute(sql, parameters);
+    });
   }
 
   @Override

@@ -55,7 +55,7 @@ final class Json {
                 return access != null && access == lifted ? Access.READ_WRITE : access;
               }
 
-              /** A zone ID would override the pattern when writing, but not when reading. */
+              // A zone ID would override the pattern when writing, but not when reading.
               @Override
               public JsonFormat.Value findFormat(Annotated member) {
                 JsonFormat.Value format = super.findFormat(member);
@@ -172,7 +172,7 @@ final class Json {
         Object value, JsonGenerator out, SerializerProvider provider, TypeSerializer types)
         throws IOException {
       // A replacement would change the type ID, so only the function's checks apply.
-      Object unused = prepare.apply(value, out.currentValue());
+      var _ = prepare.apply(value, out.currentValue());
       super.serializeWithType(value, out, provider, types);
     }
 

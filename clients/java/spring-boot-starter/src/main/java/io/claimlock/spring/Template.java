@@ -90,7 +90,7 @@ final class Template {
   }
 
   Object evaluate(Object[] arguments) {
-    return parts.get(0).getValue(context(arguments));
+    return parts.getFirst().getValue(context(arguments));
   }
 
   /** A null or empty value is an error, because calls would share it. */

@@ -64,6 +64,7 @@ final class Values {
                 .anyMatch(name -> name.matches("Id|Version|(Creat|Update|LastModified).*")));
   }
 
+  @SuppressWarnings("ReferenceEquality")
   static boolean isJdk(Class<?> type) {
     return type.getClassLoader() == null
         || type.getClassLoader() == ClassLoader.getPlatformClassLoader();
@@ -112,6 +113,7 @@ final class Values {
     return new Values(isLenient).difference(original, copy, null);
   }
 
+  @SuppressWarnings("ReferenceEquality") // Cycles are detected by identity.
   private String difference(Object original, Object copy, JacksonAnnotations enclosing) {
     Object a = unproxy(original);
     Object b = isLenient && !open.isEmpty() ? retype(copy, a) : copy;

@@ -127,10 +127,8 @@ class AnnotationStartupTest {
   })
   void refusesToStart(String bean, String message) throws Exception {
     Class<?> type = Class.forName(getClass().getName() + "$" + bean);
-    assertThatThrownBy(
-            () ->
-                new AnnotationConfigApplicationContext(ClaimlockAutoConfiguration.class, type)
-                    .close())
+    assertThatThrownBy(() ->
+            new AnnotationConfigApplicationContext(ClaimlockAutoConfiguration.class, type).close())
         .hasMessageContaining(message);
   }
 

@@ -151,11 +151,10 @@ class EffectsTest {
     }
 
     String fenced(Fenceable holder) throws Exception {
-      return transaction(
-          tx -> {
-            holder.fence(tx);
-            return insert(tx);
-          });
+      return transaction(tx -> {
+        holder.fence(tx);
+        return insert(tx);
+      });
     }
   }
 
@@ -275,7 +274,7 @@ class EffectsTest {
 
   @AfterAll
   static void stop() throws Exception {
-    try (var unused = postgres.getOutputStream();
+    try (var _ = postgres.getOutputStream();
         pool) {
       context.close();
       server.close();
@@ -453,15 +452,14 @@ class EffectsTest {
   void checkedExceptionCommitsNothing(Driver driver) {
     handler =
         claim ->
-            driver.transaction(
-                tx ->
-                    claim.once(
-                        tx,
-                        "order",
-                        TEXT,
-                        () -> {
-                          throw new IOException(driver.insert(tx));
-                        }));
+            driver.transaction(tx ->
+                claim.once(
+                    tx,
+                    "order",
+                    TEXT,
+                    () -> {
+                      throw new IOException(driver.insert(tx));
+                    }));
     assertThatThrownBy(() -> attempt(handler)).isInstanceOf(IOException.class);
     assertThat(rows()).isEmpty();
   }
@@ -471,16 +469,15 @@ class EffectsTest {
   void rollbackInCallbackCommitsNothing(Driver driver) {
     handler =
         claim ->
-            driver.transaction(
-                tx ->
-                    claim.once(
-                        tx,
-                        "order",
-                        TEXT,
-                        () -> {
-                          tx.execute("ROLLBACK", List.of());
-                          return driver.insert(tx);
-                        }));
+            driver.transaction(tx ->
+                claim.once(
+                    tx,
+                    "order",
+                    TEXT,
+                    () -> {
+                      tx.execute("ROLLBACK", List.of());
+                      return driver.insert(tx);
+                    }));
     assertRefused("transaction", () -> attempt(handler));
     assertThat(rows()).isEmpty();
   }
@@ -635,9 +632,8 @@ class EffectsTest {
   void callNeedsItsOwnConnection(Driver driver) throws Exception {
     Body<SqlExecutor<?>> call =
         db ->
-            attempt(
-                claim ->
-                    claim.callOnce(db, "charge", TEXT, r -> never(), r -> Optional.empty(), null));
+            attempt(claim ->
+                claim.callOnce(db, "charge", TEXT, r -> never(), r -> Optional.empty(), null));
     assertRefused("autocommit", () -> driver.transaction(call));
     if (driver != Driver.JDBC) {
       var proxy = SqlExecutor.of(new TransactionAwareDataSourceProxy(pool));

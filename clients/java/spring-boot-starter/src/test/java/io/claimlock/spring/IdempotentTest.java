@@ -282,7 +282,7 @@ class IdempotentTest {
   @AfterAll
   static void stop() {
     SecurityContextHolder.clearContext();
-    try (var unused = server) {
+    try (var _ = server) {
       context.close();
     }
   }
@@ -504,11 +504,10 @@ class IdempotentTest {
             Codec.TEXT,
             claim ->
                 json.writeValueAsString(
-                    order(
-                        o -> {
-                          o.id = (long) runs.incrementAndGet();
-                          o.extra = PRICE;
-                        })));
+                    order(o -> {
+                      o.id = (long) runs.incrementAndGet();
+                      o.extra = PRICE;
+                    })));
     assertThat(service.order(key, order)).extracting("id", "extra").containsExactly(1L, PRICE);
     service.save(key, order);
   }
@@ -516,7 +515,7 @@ class IdempotentTest {
   @Test
   void refusalsFreeTheKey() {
     assertThatThrownBy(() -> service.pay(key, 0)).isInstanceOf(ConstraintViolationException.class);
-    try (var unused = context.getBean(Claimlock.class).lock(LockOptions.resource(key))) {
+    try (var _ = context.getBean(Claimlock.class).lock(LockOptions.resource(key))) {
       assertThatThrownBy(() -> service.pay(key, 1)).isInstanceOf(LockHeldException.class);
     }
     isDatabaseDown = true;

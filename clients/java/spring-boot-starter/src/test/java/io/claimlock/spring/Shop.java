@@ -85,13 +85,12 @@ class Shop {
   SecurityFilterChain security(HttpSecurity http) throws Exception {
     return http.csrf(csrf -> csrf.disable())
         .httpBasic(withDefaults())
-        .authorizeHttpRequests(
-            requests ->
-                requests
-                    .requestMatchers("/orders/public", "/actuator/**", "/error")
-                    .permitAll()
-                    .anyRequest()
-                    .authenticated())
+        .authorizeHttpRequests(requests ->
+            requests
+                .requestMatchers("/orders/public", "/actuator/**", "/error")
+                .permitAll()
+                .anyRequest()
+                .authenticated())
         .build();
   }
 
@@ -201,15 +200,14 @@ class Shop {
     @PostMapping("/servlet-async")
     void servletAsync(HttpServletRequest request, HttpServletResponse unused) {
       AsyncContext context = request.startAsync();
-      context.start(
-          () -> {
-            try {
-              context.getResponse().getWriter().print(run("servlet"));
-            } catch (IOException e) {
-              throw new UncheckedIOException(e);
-            }
-            context.complete();
-          });
+      context.start(() -> {
+        try {
+          context.getResponse().getWriter().print(run("servlet"));
+        } catch (IOException e) {
+          throw new UncheckedIOException(e);
+        }
+        context.complete();
+      });
     }
 
     @PostMapping("/async-failure")

@@ -91,7 +91,7 @@ class StarterTest {
 
   @AfterAll
   static void stop() {
-    try (var unused = server) {
+    try (var _ = server) {
       context.close();
     }
   }
@@ -358,13 +358,12 @@ class StarterTest {
       worker.refresh();
       var lock = worker.getBean(Claimlock.class).lock(LockOptions.resource(key));
       isLost =
-          executor.submit(
-              () -> {
-                while (!executor.getThreadPoolExecutor().isShutdown()) {
-                  Thread.sleep(10);
-                }
-                return lock.isLost();
-              });
+          executor.submit(() -> {
+            while (!executor.getThreadPoolExecutor().isShutdown()) {
+              Thread.sleep(10);
+            }
+            return lock.isLost();
+          });
     }
     assertThat(isLost).succeedsWithin(Duration.ZERO).isEqualTo(false);
   }

@@ -76,16 +76,16 @@ class StartupTest {
       delimiter = '|',
       textBlock =
           """
-      claimlock.http.path=/orders/* | unknown property claimlock.http.path;
-      claimlock.paths[0]=/orders/* | property claimlock.paths
-      claimlock.tennant=acme | property claimlock.tennant
-      spring.profiles.active=customized | customizer
-      CLAIMLOCK_HTTP_PATH=/orders/* | property claimlock.http.path;
-      claimlock.http.paths=/shop/orders/** | context path
-      claimlock.http.paths=/orders/*,/cart | claimlock.http.methods
-      claimlock.http.paths=/orders | correct or remove
-      claimlock.http.paths=/** spring.main.web-application-type=reactive | WebFlux
-      """)
+          claimlock.http.path=/orders/* | unknown property claimlock.http.path;
+          claimlock.paths[0]=/orders/* | property claimlock.paths
+          claimlock.tennant=acme | property claimlock.tennant
+          spring.profiles.active=customized | customizer
+          CLAIMLOCK_HTTP_PATH=/orders/* | property claimlock.http.path;
+          claimlock.http.paths=/shop/orders/** | context path
+          claimlock.http.paths=/orders/*,/cart | claimlock.http.methods
+          claimlock.http.paths=/orders | correct or remove
+          claimlock.http.paths=/** spring.main.web-application-type=reactive | WebFlux
+          """)
   void refuses(String settings, String message) {
     assertThatThrownBy(() -> Application.main(settings.split(" "))).hasMessageContaining(message);
   }

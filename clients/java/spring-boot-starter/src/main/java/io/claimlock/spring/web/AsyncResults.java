@@ -53,10 +53,8 @@ final class AsyncResults extends HandlerMethodReturnValueHandlerComposite {
   private void render(Object result, MethodParameter type, LateResult late) throws Exception {
     Assert.state(
         Stream.of(type.getMethod().getParameterTypes())
-            .noneMatch(
-                p ->
-                    ServletResponse.class.isAssignableFrom(p)
-                        || Flushable.class.isAssignableFrom(p)),
+            .noneMatch(p ->
+                ServletResponse.class.isAssignableFrom(p) || Flushable.class.isAssignableFrom(p)),
         "the handler may have written to the servlet response");
     // Without it, a result that would start more async work fails.
     late.request.setAttribute(WebAsyncUtils.WEB_ASYNC_MANAGER_ATTRIBUTE, null);

@@ -55,9 +55,8 @@ final class BufferedRequest extends HttpServletRequestWrapper {
       form = parseForm(new String(body, charset(this)), charset(this));
     }
     var all = new LinkedHashMap<>(super.getParameterMap());
-    form.forEach(
-        (name, values) ->
-            all.merge(name, values.toArray(String[]::new), StringUtils::concatenateStringArrays));
+    form.forEach((name, values) ->
+        all.merge(name, values.toArray(String[]::new), StringUtils::concatenateStringArrays));
     return Collections.unmodifiableMap(all);
   }
 
@@ -126,15 +125,14 @@ final class BufferedRequest extends HttpServletRequestWrapper {
     @Override
     public void setReadListener(ReadListener listener) {
       getAsyncContext()
-          .start(
-              () -> {
-                try {
-                  listener.onDataAvailable();
-                  listener.onAllDataRead();
-                } catch (IOException e) {
-                  listener.onError(e);
-                }
-              });
+          .start(() -> {
+            try {
+              listener.onDataAvailable();
+              listener.onAllDataRead();
+            } catch (IOException e) {
+              listener.onError(e);
+            }
+          });
     }
   }
 }

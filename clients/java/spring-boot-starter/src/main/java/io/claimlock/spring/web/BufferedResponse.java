@@ -91,6 +91,9 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     return output;
   }
 
+  // Servlet 6.0 has no Charset overload, and an unknown name must throw
+  // UnsupportedEncodingException.
+  @SuppressWarnings({"PreferCharsetOverload", "JdkObsolete"})
   @Override
   public PrintWriter getWriter() throws IOException {
     if (writer == null) {
@@ -145,16 +148,19 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     sendRedirect(location, SC_FOUND, true);
   }
 
-  // The next three override methods of Servlet 6.1, which Spring Boot 4 uses.
+  // The next three override methods of Servlet 6.1. Spring Boot 3.5 has Servlet 6.0.
 
+  @SuppressWarnings("MissingOverride")
   public void sendRedirect(String location, int status) {
     sendRedirect(location, status, true);
   }
 
+  @SuppressWarnings("MissingOverride")
   public void sendRedirect(String location, boolean clearBuffer) {
     sendRedirect(location, SC_FOUND, clearBuffer);
   }
 
+  @SuppressWarnings("MissingOverride")
   public void sendRedirect(String location, int status, boolean clearBuffer) {
     if (clearBuffer) {
       resetBuffer();

@@ -1,5 +1,7 @@
 package io.claimlock.spring.web;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import io.claimlock.CallException;
 import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
@@ -173,7 +175,7 @@ public final class IdempotencyFilter extends HttpFilter {
         RequestPath.parse(request.getRequestURI(), request.getContextPath())
             .pathWithinApplication();
     String normalized = request.getServletPath() + Objects.toString(request.getPathInfo(), "");
-    var inContainer = PathContainer.parsePath(UriUtils.encodePath(normalized, "UTF-8"));
+    var inContainer = PathContainer.parsePath(UriUtils.encodePath(normalized, UTF_8));
     return matchesPath(inContext) || matchesPath(inContainer);
   }
 
@@ -222,23 +224,28 @@ public final class IdempotencyFilter extends HttpFilter {
       // The key is known to be in use, so the handler must not run unprotected.
       result = tryClaim(request, claimOptions, false);
     }
-    if (result == null) {
-      chain.doFilter(request, response);
-    } else if (result instanceof Claim claim) {
-      claim.setIssuer(issuer);
-      var execution = new Execution(this, request, response, claim, claimOptions, scope, issuer);
-      request.setAttribute(EXECUTION, execution);
-      notify(Event.CLAIMED, request, null);
-      execution.start(chain);
-    } else if (result instanceof ClaimResult.Replay replay) {
-      Responses.send(response, replay(request, replay, issuer));
-    } else if (result instanceof ClaimResult.InFlight inFlight) {
-      notify(Event.CONFLICT, request, null);
-      throw new Rejection(Problem.IN_FLIGHT, inFlight.retryAfter(), null);
-    } else {
-      boolean isMismatch = result instanceof ClaimResult.Mismatch;
-      notify(isMismatch ? Event.MISMATCH : Event.CONFLICT, request, null);
-      throw new Rejection(isMismatch ? Problem.MISMATCH : Problem.UNCERTAIN);
+    switch (result) {
+      case null -> chain.doFilter(request, response);
+      case Claim claim -> {
+        claim.setIssuer(issuer);
+        var execution = new Execution(this, request, response, claim, claimOptions, scope, issuer);
+        request.setAttribute(EXECUTION, execution);
+        notify(Event.CLAIMED, request, null);
+        execution.start(chain);
+      }
+      case ClaimResult.Replay replay -> Responses.send(response, replay(request, replay, issuer));
+      case ClaimResult.InFlight inFlight -> {
+        notify(Event.CONFLICT, request, null);
+        throw new Rejection(Problem.IN_FLIGHT, inFlight.retryAfter(), null);
+      }
+      case ClaimResult.Mismatch _ -> {
+        notify(Event.MISMATCH, request, null);
+        throw new Rejection(Problem.MISMATCH);
+      }
+      case ClaimResult.Uncertain _ -> {
+        notify(Event.CONFLICT, request, null);
+        throw new Rejection(Problem.UNCERTAIN);
+      }
     }
   }
 

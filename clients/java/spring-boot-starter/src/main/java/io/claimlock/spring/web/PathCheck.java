@@ -99,10 +99,9 @@ class PathCheck implements SmartInitializingSingleton {
   private boolean isProtected(Route route) {
     return filters.stream()
         .filter(route::accepts)
-        .anyMatch(
-            f ->
-                f.paths.isEmpty()
-                    || f.paths.stream().anyMatch(p -> overlap(p.toString(), route.pattern)));
+        .anyMatch(f ->
+            f.paths.isEmpty()
+                || f.paths.stream().anyMatch(p -> overlap(p.toString(), route.pattern)));
   }
 
   private boolean hasContextPath(String path) {
@@ -133,22 +132,24 @@ class PathCheck implements SmartInitializingSingleton {
   }
 
   private void addRoutes(HandlerMapping mapping) {
-    if (mapping instanceof RequestMappingInfoHandlerMapping annotated) {
-      for (var info : annotated.getHandlerMethods().keySet()) {
-        var methods = info.getMethodsCondition().getMethods().stream().map(Enum::name).toList();
-        info.getPatternValues().forEach(pattern -> addRoute(pattern, methods));
-      }
-    } else if (mapping instanceof AbstractUrlHandlerMapping urls) {
-      hasUnknownRoutes |= urls.getDefaultHandler() != null;
-      for (var entry : urls.getHandlerMap().entrySet()) {
-        if (!(entry.getValue() instanceof ResourceHttpRequestHandler)) {
-          addRoute(entry.getKey(), List.of());
+    switch (mapping) {
+      case RequestMappingInfoHandlerMapping annotated -> {
+        for (var info : annotated.getHandlerMethods().keySet()) {
+          var methods = info.getMethodsCondition().getMethods().stream().map(Enum::name).toList();
+          info.getPatternValues().forEach(pattern -> addRoute(pattern, methods));
         }
       }
-    } else if (mapping instanceof RouterFunctionMapping functions) {
-      routers += functions.getRouterFunction() == null ? "" : functions.getRouterFunction();
-    } else {
-      hasUnknownRoutes = true;
+      case AbstractUrlHandlerMapping urls -> {
+        hasUnknownRoutes |= urls.getDefaultHandler() != null;
+        for (var entry : urls.getHandlerMap().entrySet()) {
+          if (!(entry.getValue() instanceof ResourceHttpRequestHandler)) {
+            addRoute(entry.getKey(), List.of());
+          }
+        }
+      }
+      case RouterFunctionMapping functions ->
+          routers += functions.getRouterFunction() == null ? "" : functions.getRouterFunction();
+      default -> hasUnknownRoutes = true;
     }
   }
 

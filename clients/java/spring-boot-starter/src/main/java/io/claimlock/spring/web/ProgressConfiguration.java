@@ -51,15 +51,14 @@ class ProgressConfiguration implements WebMvcConfigurer {
   MappedInterceptor claimlockHandlerInterceptor() {
     return new MappedInterceptor(
         null,
-        new Hook(
-            (progress, handler) -> {
-              if (progress.handler != null) {
-                progress.enter();
-              } else {
-                progress.handler = handler;
-                progress.move(Stage.UNSEEN, Stage.DISPATCHED);
-              }
-            }));
+        new Hook((progress, handler) -> {
+          if (progress.handler != null) {
+            progress.enter();
+          } else {
+            progress.handler = handler;
+            progress.move(Stage.UNSEEN, Stage.DISPATCHED);
+          }
+        }));
   }
 
   @Override
@@ -109,6 +108,7 @@ class ProgressConfiguration implements WebMvcConfigurer {
     };
   }
 
+  @SuppressWarnings("ReferenceEquality")
   private static Object outermost(MethodInvocation invocation) throws Throwable {
     var call = (ProxyMethodInvocation) invocation;
     Progress progress = progressOf(call.getMethod());

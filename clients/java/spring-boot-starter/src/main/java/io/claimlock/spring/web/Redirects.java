@@ -89,7 +89,7 @@ final class Redirects {
     var stored =
         StoredResponse.newBuilder()
             .setStatus(response.getStatus())
-            .addHeaders(Responses.header("location", locations(response).get(0)));
+            .addHeaders(Responses.header("location", locations(response).getFirst()));
     try {
       // Any wait exempts the call from load shedding.
       if (client.claim(key.maxWait(Duration.ofNanos(1))) instanceof Claim claim) {

@@ -137,13 +137,11 @@ final class RequestContent {
     var form = new StringJoiner("&");
     request
         .getParameterMap()
-        .forEach(
-            (name, values) ->
-                Arrays.stream(values)
-                    .skip(query.getOrDefault(name, List.of()).size())
-                    .map(
-                        v -> URLEncoder.encode(name, charset) + "=" + URLEncoder.encode(v, charset))
-                    .forEach(form::add));
+        .forEach((name, values) ->
+            Arrays.stream(values)
+                .skip(query.getOrDefault(name, List.of()).size())
+                .map(v -> URLEncoder.encode(name, charset) + "=" + URLEncoder.encode(v, charset))
+                .forEach(form::add));
     return text(form.toString());
   }
 

@@ -55,7 +55,7 @@ final class RequestIdentity {
     if (values.isEmpty()) {
       return null;
     }
-    String value = PADDING.trimFrom(values.get(0));
+    String value = PADDING.trimFrom(values.getFirst());
     Matcher quoted = QUOTED_KEY.matcher(value);
     String key = "";
     if (quoted.matches()) {

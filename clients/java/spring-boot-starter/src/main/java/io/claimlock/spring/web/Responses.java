@@ -77,13 +77,12 @@ final class Responses {
   static StoredResponse toStored(int status, Map<String, List<String>> headers, ByteString body) {
     List<String> hopByHop = tokens(headers.get("Connection"));
     var stored = StoredResponse.newBuilder().setStatus(status).setBody(body);
-    headers.forEach(
-        (name, values) -> {
-          String lower = name.toLowerCase(Locale.ROOT);
-          if (!NOT_STORED.contains(lower) && !hopByHop.contains(lower)) {
-            values.forEach(value -> stored.addHeaders(header(name, value)));
-          }
-        });
+    headers.forEach((name, values) -> {
+      String lower = name.toLowerCase(Locale.ROOT);
+      if (!NOT_STORED.contains(lower) && !hopByHop.contains(lower)) {
+        values.forEach(value -> stored.addHeaders(header(name, value)));
+      }
+    });
     return stored.build();
   }
 
@@ -145,11 +144,10 @@ final class Responses {
   }
 
   static void setHeaders(HttpServletResponse target, Map<String, List<String>> headers) {
-    headers.forEach(
-        (name, values) -> {
-          target.setHeader(name, values.get(0));
-          values.stream().skip(1).forEach(value -> target.addHeader(name, value));
-        });
+    headers.forEach((name, values) -> {
+      target.setHeader(name, values.getFirst());
+      values.stream().skip(1).forEach(value -> target.addHeader(name, value));
+    });
   }
 
   private static boolean accepts(List<String> entries, String coding) {

@@ -72,7 +72,7 @@ final class Router {
         var chain = mapping.getHandler(request);
         if (chain != null) {
           var sources = Iterables.filter(chain.getInterceptorList(), CorsConfigurationSource.class);
-          return Iterables.getFirst(sources, unused -> null).getCorsConfiguration(request);
+          return Iterables.getFirst(sources, _ -> null).getCorsConfiguration(request);
         }
       }
     } catch (Exception e) {

@@ -70,6 +70,7 @@ class MvcTest {
   @RestController
   static class Application implements WebMvcConfigurer {
     @Override
+    @SuppressWarnings("removal") // Applications can still choose the Ant matcher.
     public void configurePathMatch(PathMatchConfigurer paths) {
       var matcher = new AntPathMatcher();
       matcher.setCaseSensitive(false);
@@ -105,7 +106,7 @@ class MvcTest {
     @JsonView(Receipt.class)
     Object async(@PathVariable String kind) {
       Receipt receipt = pay();
-      var work = gate.thenApply(unused -> receipt);
+      var work = gate.thenApply(_ -> receipt);
       return receipt.run() > 1
           ? receipt
           : switch (kind) {
@@ -114,16 +115,16 @@ class MvcTest {
             case "queued" ->
                 new WebAsyncTask<>(1L, new TaskExecutorAdapter(task -> {}), work::join);
             case "future" -> work;
-            case "large" -> work.thenApply(unused -> new byte[2 << 20]);
-            case "nested" -> work.thenApply(unused -> ResponseEntity.ok(new SseEmitter()));
-            case "view" -> work.thenApply(unused -> new ModelAndView("receipt"));
+            case "large" -> work.thenApply(_ -> new byte[2 << 20]);
+            case "nested" -> work.thenApply(_ -> ResponseEntity.ok(new SseEmitter()));
+            case "view" -> work.thenApply(_ -> new ModelAndView("receipt"));
             case "no-effect" -> failLate(new NoEffectException("no"));
             case "failed" -> failLate(new IllegalStateException());
             case "declined" -> failLate(new ResponseStatusException(HttpStatus.PAYMENT_REQUIRED));
             case "handled" -> failLate(new ArithmeticException());
             case "session" -> failLate(new SecurityException());
             case "wrapped" -> failLate(new IllegalStateException(new TimeoutException()));
-            case "recycled" -> work.thenApply(unused -> new RequestFacade(null).getMethod());
+            case "recycled" -> work.thenApply(_ -> new RequestFacade(null).getMethod());
             case "no-cause" -> (Callable<?>) failLate(new IllegalStateException())::join;
             case "own-timeout" -> new WebAsyncTask<>(60_000, () -> gate.get(0, MILLISECONDS));
             case "or-timeout" -> new CompletableFuture<>().orTimeout(0, MILLISECONDS);
@@ -132,7 +133,7 @@ class MvcTest {
     }
 
     private static CompletableFuture<?> failLate(Exception failure) {
-      return gate.thenCompose(unused -> CompletableFuture.failedStage(failure));
+      return gate.thenCompose(_ -> CompletableFuture.failedStage(failure));
     }
 
     @ExceptionHandler(SecurityException.class)
@@ -147,14 +148,14 @@ class MvcTest {
 
     @PostMapping("/late/fallback")
     WebAsyncTask<ResponseEntity<Integer>> fallback() {
-      var task = new WebAsyncTask<>(gate.thenApply(unused -> ResponseEntity.ok(pay().run()))::join);
+      var task = new WebAsyncTask<>(gate.thenApply(_ -> ResponseEntity.ok(pay().run()))::join);
       task.onTimeout(() -> ResponseEntity.accepted().build());
       return task;
     }
 
     @PostMapping("/late/servlet")
     CompletableFuture<Receipt> servlet(HttpServletResponse response) {
-      return gate.thenApply(unused -> pay());
+      return gate.thenApply(_ -> pay());
     }
   }
 
@@ -210,27 +211,27 @@ class MvcTest {
   @CsvSource(
       textBlock =
           """
-      /late/callable,    503, 1, 201 {"run":1}
-      /late/future,      503, 1, 201 {"run":1}
-      /late/fallback,    202, 1, 200 1
-      /late/large,       503, 1, problems/response-gone
-      /late/no-effect,   503, 2, 201 {"run":2}
-      /late/queued,      503, 2, 201 {"run":2}
-      /late/own-timeout, 500, 2, 201 {"run":2}
-      /late/failed,      503, 2, 201 {"run":2}
-      /late/declined,    503, 1, Payment Required
-      /late/handled,     503, 1, 402 declined
-      /late/session,     503, 1, problems/uncertain
-      /late/wrapped,     503, 1, problems/uncertain
-      /late/recycled,    503, 1, problems/uncertain
-      /late/no-cause,    503, 1, problems/uncertain
-      /late/interrupted, 50,  1, problems/uncertain
-      /late/or-timeout,  50,  1, problems/uncertain
-      /late/nested,      503, 1, problems/uncertain
-      /late/view,        503, 1, problems/uncertain
-      /late/servlet,     503, 1, problems/uncertain
-      /brief/deferred,   503, 1, problems/uncertain
-      """)
+          /late/callable,    503, 1, 201 {"run":1}
+          /late/future,      503, 1, 201 {"run":1}
+          /late/fallback,    202, 1, 200 1
+          /late/large,       503, 1, problems/response-gone
+          /late/no-effect,   503, 2, 201 {"run":2}
+          /late/queued,      503, 2, 201 {"run":2}
+          /late/own-timeout, 500, 2, 201 {"run":2}
+          /late/failed,      503, 2, 201 {"run":2}
+          /late/declined,    503, 1, Payment Required
+          /late/handled,     503, 1, 402 declined
+          /late/session,     503, 1, problems/uncertain
+          /late/wrapped,     503, 1, problems/uncertain
+          /late/recycled,    503, 1, problems/uncertain
+          /late/no-cause,    503, 1, problems/uncertain
+          /late/interrupted, 50,  1, problems/uncertain
+          /late/or-timeout,  50,  1, problems/uncertain
+          /late/nested,      503, 1, problems/uncertain
+          /late/view,        503, 1, problems/uncertain
+          /late/servlet,     503, 1, problems/uncertain
+          /brief/deferred,   503, 1, problems/uncertain
+          """)
   void timeout(String path, String statusPrefix, int expectedRuns, String retry) throws Exception {
     assertThat(post(path)).startsWith(statusPrefix);
     gate.complete(null);
