@@ -64,7 +64,7 @@ def test_users_are_isolated(options: Any, name: str, auth: Any, refusal: int, pl
         runs.append(claim.attempt)
         return {"order": len(runs), "user": request.state.user}
 
-    def plain(claim: Claimed, request: Request, user: None = checked) -> dict[str, int]:
+    def plain(claim: "Claimed", request: "Request", user: None = checked) -> "dict[str, int]":  # noqa: UP037
         return work(request, claim)
 
     async def coroutine(claim: Claimed, request: Request, user: None = checked) -> dict[str, int]:
@@ -187,7 +187,7 @@ def test_annotation_defined_after_the_endpoint(options: Any, name: str, monkeypa
     router = APIRouter(route_class=idempotent_route(**options))
 
     @router.post("/")
-    def echo(body: Later) -> Any:  # noqa: F821
+    def echo(body: "Later") -> Any:  # noqa: F821, UP037
         return body
 
     monkeypatch.setitem(globals(), "Later", dict[str, int])
@@ -196,16 +196,14 @@ def test_annotation_defined_after_the_endpoint(options: Any, name: str, monkeypa
     assert poster(app, name)(json={"a": 1}).json() == {"a": 1}
 
 
-def test_unquoted_annotation_defined_after_the_endpoint(
-    options: Any, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unquoted_annotation_defined_after_the_endpoint(options: Any, name: str) -> None:
     router = APIRouter(route_class=idempotent_route(**options))
 
     @router.post("/")
-    def echo(body: Later) -> Any:  # noqa: F821
+    def echo(body: Later) -> Later:
         return body
 
-    monkeypatch.setitem(globals(), "Later", dict[str, int])
+    Later = dict[str, int]
     app = FastAPI()
     app.include_router(router)
     assert poster(app, name)(json={"a": 1}).json() == {"a": 1}

@@ -4,10 +4,10 @@ A final dependency cannot do this: FastAPI would run it even if an earlier one h
 """
 
 import inspect
-from annotationlib import Format
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Annotated, Any
+from types import MappingProxyType
+from typing import Annotated, Any, Self
 
 from anyio import from_thread, to_thread
 from fastapi import BackgroundTasks, Cookie, Depends, Request, Response
@@ -68,31 +68,42 @@ def gated(path: str, endpoint: Callable[..., Any], scope_dependency: Any) -> Cal
     if _is(inspect.isgeneratorfunction, endpoint) or _is(inspect.isasyncgenfunction, endpoint):
         # A generator cannot return a replay, so it is skipped like a dependency that needs the claim.
         wrapper, added["claimlock_claim"] = call_generator, Depends(claim_of)
-    keyword = inspect.Parameter.KEYWORD_ONLY
-    signature = _signature(endpoint)
-    parameters = [each.replace(kind=keyword) for each in signature.parameters.values() if each.name not in claims]
-    parameters += [inspect.Parameter(name, keyword, default=default) for name, default in added.items()]
-    parameters.sort(key=lambda each: each.name in late)
+
+    def read_signature() -> inspect.Signature:
+        keyword = inspect.Parameter.KEYWORD_ONLY
+        declared = get_typed_signature(endpoint).parameters.values()
+        parameters = [each.replace(kind=keyword) for each in declared if each.name not in claims]
+        parameters += [inspect.Parameter(name, keyword, default=default) for name, default in added.items()]
+        parameters.sort(key=lambda each: each.name in late)
+        return inspect.Signature(parameters, return_annotation=get_typed_return_annotation(endpoint))
+
     wraps(endpoint)(wrapper)
     wrapper.__name__ = get_name(endpoint)
-    wrapper.__signature__ = signature.replace(parameters=parameters)
+    wrapper.__signature__ = _DeferredSignature.of(read_signature)
     setattr(wrapper, _GATED, wrapper)
     return wrapper  # type: ignore[no-any-return]
 
 
-def _signature(endpoint: Callable[..., Any]) -> inspect.Signature:
-    """Resolves annotations in the endpoint's module. Names that it defines later are left for ``include_router``."""
+class _DeferredSignature(inspect.Signature):
+    """Resolves annotations on each use, as a function does, so ``include_router`` sees types that are defined later."""
 
-    def choose(resolved: object, written: object) -> object:
-        return written if "ForwardRef(" in repr(resolved) else resolved
+    # A copy made by ``replace`` has none, and is an ordinary signature.
+    _read: Callable[[], inspect.Signature] | None = None
 
-    raw = inspect.signature(endpoint, annotation_format=Format.FORWARDREF)
-    parameters = [
-        each.replace(annotation=choose(each.annotation, raw.parameters[name].annotation))
-        for name, each in get_typed_signature(endpoint).parameters.items()
-    ]
-    returned = choose(get_typed_return_annotation(endpoint), raw.return_annotation)
-    return inspect.Signature(parameters, return_annotation=returned)
+    @classmethod
+    def of(cls, read: Callable[[], inspect.Signature]) -> Self:
+        current = read()
+        signature = cls(list(current.parameters.values()), return_annotation=current.return_annotation)
+        signature._read = read
+        return signature
+
+    @property
+    def parameters(self) -> MappingProxyType[str, inspect.Parameter]:
+        return self._read().parameters if self._read else super().parameters
+
+    @property
+    def return_annotation(self) -> Any:
+        return self._read().return_annotation if self._read else super().return_annotation
 
 
 def _is(kind: Callable[[Any], bool], call: Any) -> bool:
