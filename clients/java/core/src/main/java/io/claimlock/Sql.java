@@ -15,6 +15,9 @@ import java.util.Optional;
 record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
   private static final int SCHEMA_VERSION = 4;
 
+  /** Counts as no SQLSTATE: PostgreSQL never sends it, and Tomcat's pool uses it for a timeout. */
+  private static final String GENERAL_ERROR = "HY000";
+
   /**
    * Ends a resumer's poll, which has no version parameter, so that an older schema refuses it
    * before it counts a try.
@@ -66,7 +69,9 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
 
   private static Optional<SQLException> databaseError(Throwable error) {
     for (Throwable cause : Throwables.getCausalChain(error)) {
-      if (cause instanceof SQLException failure && failure.getSQLState() != null) {
+      if (cause instanceof SQLException failure
+          && failure.getSQLState() != null
+          && !failure.getSQLState().equals(GENERAL_ERROR)) {
         return Optional.of(failure);
       }
     }
