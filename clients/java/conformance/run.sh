@@ -10,6 +10,7 @@ target=$(cd "$(dirname "$0")" && pwd)/target
 program=$1 archive=$target/classes.jsa
 set -- -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData -Xlog:disable \
     -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote \
+    --enable-native-access=ALL-UNNAMED --sun-misc-unsafe-memory-access=allow \
     -cp "$target/claimlock-conformance.jar:$(cat "$target/classpath")" "io.claimlock.conformance.$program"
 [ "$program" = Training ] || exec java "-XX:SharedArchiveFile=$archive" "$@"
 

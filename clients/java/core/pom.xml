@@ -11,6 +11,11 @@
   <name>${project.artifactId}</name>
   <description>Claimlock client</description>
 
+  <properties>
+    <!-- The version that opentelemetry-grpc-1.6 needs. With a newer SDK, it throws AbstractMethodError. -->
+    <opentelemetry.version>1.68.0</opentelemetry.version>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>io.grpc</groupId>
@@ -52,13 +57,13 @@
     <dependency>
       <groupId>io.opentelemetry</groupId>
       <artifactId>opentelemetry-api</artifactId>
-      <version>1.69.1</version>
+      <version>${opentelemetry.version}</version>
       <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>io.opentelemetry</groupId>
       <artifactId>opentelemetry-sdk</artifactId>
-      <version>1.69.1</version>
+      <version>${opentelemetry.version}</version>
       <scope>test</scope>
     </dependency>
     <dependency>
