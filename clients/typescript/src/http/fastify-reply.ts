@@ -60,6 +60,18 @@ function onSendHooks({ request }: FastifyReply): ((...args: unknown[]) => Promis
   return hooks ?? [];
 }
 
+/**
+ * Ignores the hook that NestJS's adapter adds to every route, which only disables keep-alive during shutdown and can run twice. It is
+ * anonymous, so it is recognised by its source. If that fails, it counts as the application's, and a late result is not stored.
+ */
+function hasApplicationOnSend(reply: FastifyReply): boolean {
+  // A route's hooks are bound functions, which have no source.
+  const hooksKey = findSymbol(reply.server, "fastify.hooks");
+  const inherited: unknown[] = (hooksKey && Reflect.get(reply.server, hooksKey).onSend) ?? [];
+  const fromNest = inherited.filter((hook) => String(hook).includes("this.closeConnectionOnShutdown("));
+  return onSendHooks(reply).length > fromNest.length;
+}
+
 export function watchHandlerTimeout(fastify: FastifyInstance): void {
   fastify.addHook("onError", (_request, reply, error, done) => {
     if (error?.code === "FST_ERR_HANDLER_TIMEOUT") {
@@ -74,7 +86,7 @@ export function replyTimedOut(reply: FastifyReply): void {
   const headers = reply.getHeaders();
   timedOut(reply.request.raw, (late) => {
     // They have run for the timeout's response, and may have ended a transaction.
-    if (onSendHooks(reply).length > 0) {
+    if (hasApplicationOnSend(reply)) {
       return;
     }
     for (const name of Object.keys(reply.getHeaders())) {
@@ -104,6 +116,7 @@ export function watchSend(reply: FastifyReply): void {
     }
     lateResponses.set(reply, undefined);
     late.resume();
+    reopen(reply);
     const unsent = new PropertyMask(reply, { sent: false });
     try {
       return send.call(reply, payload);
@@ -111,6 +124,19 @@ export function watchSend(reply: FastifyReply): void {
       unsent.restore();
     }
   };
+}
+
+/**
+ * After `handlerTimeout`, Fastify 5.12.10 discards a payload that passes through a hook, and every payload if a hook ran for the timeout's
+ * response. No public API undoes that. If these symbols change, a late result is not stored.
+ */
+function reopen(reply: FastifyReply): void {
+  const timerKey = findSymbol(reply.request, "fastify.request.timeoutTimer");
+  const closedKey = findSymbol(reply, "fastify.reply.isRunningOnErrorHook");
+  if (timerKey && closedKey && Reflect.get(reply.request, timerKey) === null) {
+    Reflect.set(reply.request, timerKey, undefined);
+    Reflect.set(reply, closedKey, false);
+  }
 }
 
 /** Ends the wait for a handler that awaits an aborted reply, which Fastify 5.12.10 never resolves. */

@@ -112,6 +112,11 @@ function onNest(
   };
 }
 
+function withOnSend(platform: FastifyAdapter): FastifyAdapter {
+  platform.getInstance().addHook("onSend", async () => {});
+  return platform;
+}
+
 const unanswered: App = (pay) => express().set("env", "test").use(connectTimeout(LIMIT), idempotency(options()), pay);
 const declined = Object.assign(new Error("declined"), { statusCode: 402 });
 const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "runs", thrown?: Error][] = [
@@ -130,6 +135,7 @@ const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "ru
   ["handlerTimeout, error", onFastify(handlerTimeout), "runs", new Error("failed")],
   ["handlerTimeout, thrown 402", onFastify(handlerTimeout), "uncertain", declined],
   ["handlerTimeout, onSend", onFastify({ ...handlerTimeout, onSend: async () => {} }), "uncertain"],
+  ["handlerTimeout, preSerialization", onFastify({ ...handlerTimeout, preSerialization: async () => {} }), "replay"],
   ["Fastify timer", onFastify(timerHook), "uncertain"],
   ["Hono outside", onHono([honoTimeout(LIMIT)]), "replay"],
   ["Nest outside", onNest(new ExpressAdapter(), [TimeLimit]), "replay"],
@@ -138,6 +144,7 @@ const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "ru
   ["Nest, two interceptors", onNest(new ExpressAdapter(), [], TimeLimit, redact), "uncertain"],
   ["Nest, connect-timeout", onNest(new ExpressAdapter(express().use(connectTimeout(LIMIT)))), "replay"],
   ["Nest, handlerTimeout", onNest(new FastifyAdapter(handlerTimeout)), "replay"],
+  ["Nest, onSend", onNest(withOnSend(new FastifyAdapter()), [], TimeLimit), "uncertain"],
 ];
 
 const settled = (post: () => Promise<Answer>) =>
