@@ -8,18 +8,17 @@ import uuid
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import PurePosixPath
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 
 from claimlock import CallPending, Claim, Claimlock, Request, Resumable, Resumed, Steps, idempotent
 from claimlock.wsgi import IdempotencyMiddleware
 
-T = TypeVar("T")
 RECORD = "RECORD" in os.environ
 
 
@@ -33,7 +32,7 @@ class Order:
     state: State
 
 
-def stored(value: T) -> T:
+def stored[T](value: T) -> T:
     assert RECORD, "the work ran again"
     return value
 
@@ -42,14 +41,14 @@ def typed_values(client: Claimlock) -> None:
     values = [
         Order(Decimal("10.50"), State.PAID),
         (2**70, float("inf"), Fraction(1, 3), 1j, b"\x00\xff", uuid.UUID(int=7), PurePosixPath("/a")),
-        {date(2001, 2, 3): datetime(2001, 2, 3, 4, 5, 6, 7, timezone.utc), 1: timedelta(days=1, microseconds=1)},
+        {date(2001, 2, 3): datetime(2001, 2, 3, 4, 5, 6, 7, UTC), 1: timedelta(days=1, microseconds=1)},
         [{1, 2}, frozenset("é"), range(3)],
     ]
     replayed = idempotent("stored-values", client=client)(echo)(values)
     assert repr(replayed) == repr(values), replayed
 
 
-def echo(value: T) -> T:
+def echo[T](value: T) -> T:
     """The function's name is a part of the fingerprint."""
     return stored(value)
 
