@@ -62,7 +62,7 @@ def charge(run: str, gate: str | None = None) -> dict[str, Any]:
 
 @app.task(bind=True, default_retry_delay=0, max_retries=2)
 @idempotent_task(on_lease_over="take_over")
-def retried(self: Task[Any, Any], run: str) -> str:
+def retried(self: Task, run: str) -> str:
     claim = current_claim()
     assert claim is not None
     if note(run, f"attempt {claim.attempt} taken over {claim.taken_over}") < 3:
@@ -80,7 +80,7 @@ def autoretried(run: str, harmless: bool) -> str:
 
 @app.task(bind=True)
 @idempotent_task(key="order-{run}", fingerprint=lambda run, amount, note_of: amount, on_lease_over="take_over")
-def by_key(self: Task[Any, Any], run: str, amount: int, note_of: str = "") -> int:
+def by_key(self: Task, run: str, amount: int, note_of: str = "") -> int:
     note(run)
     return amount
 
