@@ -83,7 +83,7 @@ async fn connection_error_names_its_cause_once() {
         (redis.host(), "Authentication required"),
         (
             format!(":wrong@{}", redis.host()),
-            "Password authentication failed",
+            "invalid username-password pair",
         ),
         ("127.0.0.1:1".to_owned(), "refused"),
     ] {
