@@ -1,7 +1,7 @@
 // The client is deliberately not required: see ../go.work.
 module github.com/claimlock/claimlock/clients/go/echo
 
-go 1.26.0
+go 1.27.0
 
 require github.com/labstack/echo/v4 v4.16.6
 

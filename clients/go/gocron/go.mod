@@ -1,7 +1,7 @@
 // The client is deliberately not required: see ../go.work.
 module github.com/claimlock/claimlock/clients/go/gocron
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/go-co-op/gocron/v2 v2.23.2

@@ -1,7 +1,7 @@
 // Development tools. A separate module keeps them out of the dependency graph of the client's users.
 module github.com/claimlock/claimlock/clients/go/internal/tools
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/BurntSushi/toml v1.4.1-0.20240526193622-a339e1f7089c // indirect
