@@ -16,3 +16,7 @@ npm install --save-dev --ignore-scripts --no-audit --no-fund "${packages[@]/%/@l
 npm ls --depth 0 "${packages[@]}"
 npm run build
 node --test --test-force-exit --test-timeout 600000 --test-reporter spec --test-concurrency 2 dist/test/{web,effects}/*.test.js
+
+# Hono 4 is also supported, and the development dependency is Hono 5.
+npm install --save-dev --ignore-scripts --no-audit --no-fund hono@4
+node --test --test-force-exit --test-timeout 600000 --test-reporter spec --test-concurrency 2 dist/test/web/*.test.js
