@@ -135,6 +135,7 @@ def test_argument_and_result_types(protect: Protect, value: object, other: objec
         (datetime(2025, 1, 1, tzinfo=UTC), datetime.fromisoformat("2025-01-01T01:00+01:00"), None),
         ({"a": {0, 8}, "b": (1,)}, {"b": [1.0], "a": {8, 0}}, {"a": {0}, "b": (1,)}),
         (MultiDict({"a": [1, 2]}), MultiDict({"a": [1, 2]}), MultiDict({"a": [1, 3]})),
+        tuple(frozendict(form=MultiDict({"a": [1, last]})) for last in (2, 2, 3)),
         (pydantic.SecretStr("a"), pydantic.SecretStr("a"), pydantic.SecretStr("b")),
     ],
 )

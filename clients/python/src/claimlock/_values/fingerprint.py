@@ -51,7 +51,7 @@ def _is_multi_dict(value: object) -> bool:
 
 def _has_multi_dict(value: object) -> bool:
     """``json.dumps`` writes only one value for each field of a form."""
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return _is_multi_dict(value) or any(map(_has_multi_dict, value.values()))
     return isinstance(value, list | tuple) and any(map(_has_multi_dict, value))
 
