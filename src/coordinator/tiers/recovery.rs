@@ -42,8 +42,6 @@ pub(super) struct Recovery {
     /// The newest row that this instance saw in earlier incarnations. It reveals a loss without Redis.
     last_write: Option<Commit>,
     last_write_checked: OnceCell<()>,
-    /// Set once Redis has a key for the marker's base, which 0.5.0 did not write.
-    base_key_checked: OnceCell<()>,
     recovered_claims: AtomicU64,
 }
 
@@ -175,7 +173,6 @@ impl Tiers {
             last_write: self.last_write.lock().expect("mutex poisoned").clone(),
             last_write_checked: OnceCell::new(),
             state: watch::Sender::new(state),
-            base_key_checked: OnceCell::new(),
             recovered_claims: AtomicU64::new(0),
             timeline: Mutex::default(),
         });

@@ -41,6 +41,8 @@ pub(in crate::coordinator::tiers) struct Outages {
     ended_count: u64,
     /// The base that it wrote then.
     base: i64,
+    /// Whether it has seen Redis with a key for a marker's base, which 0.5.0 did not write.
+    has_base_key: bool,
 }
 
 impl Outages {
@@ -103,7 +105,7 @@ impl Tiers {
         if !recovery.state().is_scanned() || !self.store.seems_up() {
             // Commits from now on are missing from the cache.
             let base = stored.map(base_of);
-            if base != stored && recovery.base_key_checked.initialized() {
+            if base != stored && self.outages().has_base_key {
                 recovery.ledger.settle_timeline(base, limit).await?;
             }
             return Ok(());
@@ -123,7 +125,7 @@ impl Tiers {
         if stored != Some(marker) {
             recovery.ledger.settle_timeline(Some(marker), limit).await?;
         }
-        recovery.base_key_checked.set(()).ok();
+        self.outages().has_base_key = true;
         if ends_outage {
             let mut outages = self.outages();
             (outages.ended_count, outages.base) = (count, base);
