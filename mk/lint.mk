@@ -35,7 +35,7 @@ client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) #
 
 typescript-lint: typescript-client
 	scripts/generate-clients.sh typescript --check
-	scripts/examples-needs.sh --no-build
+	scripts/examples-needs.sh
 	scripts/lint.sh javascript
 
 python-lint: python-client

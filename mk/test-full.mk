@@ -44,7 +44,7 @@ test-matrix: test-needs all-clients ## The remaining conformance cases for every
 	$(nextest) matrix $(full)
 
 test-examples: full-binaries clients ## Run the examples and check their results.
-	@$(needs) c++ php
+	@$(needs) php
 	CLAIMLOCK_BIN=$(full-dir)/claimlock scripts/check-examples.sh
 
 test-install: test-install-clients test-install-rust ## Install every package in dist/ outside the checkout and make a first claim.

@@ -288,7 +288,7 @@ setup_python() {
     hash -r
 }
 
-# Builds the database of an example, where there is none built for the machine.
+# Builds libFuzzer.
 need_c++() {
     have c++ || packages+=(g++)
     have make || packages+=(make)
@@ -332,7 +332,7 @@ python_sdk() { # directory in TOOLS_DIR, requirement...
     echo "$pins" >"$target/pins"
 }
 
-setup_dbos() { python_sdk dbos dbos==3.9.0 sqlalchemy==2.1.10 'psycopg[binary]==3.3.11'; }
+setup_dbos() { python_sdk dbos dbos==3.9.0 sqlalchemy==2.1.11 'psycopg[binary]==3.3.11'; }
 
 setup_restate() {
     local prefix=$TOOLS_DIR/restate package=@restatedev/restate-server@1.8.1

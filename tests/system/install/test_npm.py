@@ -24,7 +24,7 @@ def bare(request: pytest.FixtureRequest, repository: Path, tmp_path_factory: pyt
     (project / "package.json").write_text("{}")
     source = TARBALL if request.param == "tarball" else f"git+{repository.as_uri()}"
     # Deployments set NODE_ENV, which must not omit the compiler from a build of the git URL.
-    run(project, f"{INSTALL} typescript@5 @types/node@20 esbuild", source, NODE_ENV="production")
+    run(project, f"{INSTALL} typescript@5 @types/node@26 esbuild", source, NODE_ENV="production")
     return project
 
 
