@@ -16,7 +16,7 @@ export MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC'
 define() { sed -i "s|</parent>|&<properties>$(grep -m1 "<$2>" pom.xml)</properties>|" "$1/pom.xml"; }
 define spring-boot-starter spring-boot.version
 define shedlock shedlock.version
-mvn --batch-mode --quiet org.codehaus.mojo:versions-maven-plugin:2.18.0:update-properties \
+mvn --batch-mode --quiet org.codehaus.mojo:versions-maven-plugin:2.26.1:update-properties \
     -DincludeProperties=spring-boot.version,shedlock.version -Dmaven.version.ignore='.*-.*'
 grep -oE '<(spring-boot|shedlock).version>[^<]+' ./*/pom.xml
 mvn --batch-mode --projects '!conformance' --fail-at-end "$@" test
