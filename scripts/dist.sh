@@ -82,7 +82,7 @@ clients/python/.venv/bin/python -m auditwheel repair --patcher none --wheel-dir 
 
 mvn --batch-mode --quiet --file "$source/clients/java" --projects '!conformance' -DskipTests -Ddoclint=none \
     "-DaltDeploymentRepository=dist::file://$work/maven" package \
-    org.apache.maven.plugins:maven-{source-plugin:3.3.1:jar-no-fork,javadoc-plugin:3.11.2:jar,deploy-plugin:3.1.4:deploy}
+    org.apache.maven.plugins:maven-{source-plugin:3.5.0:jar-no-fork,javadoc-plugin:3.12.0:jar,deploy-plugin:3.2.0:deploy}
 # Maven Central writes its own.
 find "$work/maven" -name 'maven-metadata.*' -delete
 jar --create --no-manifest --file "$out/claimlock-$version-maven.zip" -C "$work/maven" io

@@ -306,12 +306,12 @@ async fn read_head(
     from: &mut (impl AsyncBufRead + Unpin),
 ) -> io::Result<(u16, Vec<(String, Vec<u8>)>)> {
     let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        let before = head.len();
+    // RFC 9112 lets a line end with LF alone, as the head of Gunicorn's own error page does.
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         if from.read_until(b'\n', &mut head).await? == 0 {
             return Err(broken("the connection ended before the head of a response"));
         }
-        if head.len() > MAX_HEAD || head[before..] == *b"\n" {
+        if head.len() > MAX_HEAD {
             return Err(broken("invalid response head"));
         }
     }

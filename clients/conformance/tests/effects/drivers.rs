@@ -170,27 +170,36 @@ async fn transactions_behave_alike() {
 }
 
 #[tokio::test]
-async fn sqlx_rollback_after_failed_savepoint_is_noticed() {
+async fn sqlx_rollback_inside_a_step_is_noticed() {
     let (f, db) = Fixture::start().await;
     // The control keeps the lock, and so skips its check.
-    for (is_control, orders) in [(false, 0), (true, 1)] {
-        let claim = f.claim(&Request::new(is_control.to_string())).await;
+    for (case, error, orders) in [
+        ("failed begin", "3B001", 0),
+        ("rollback", "usage", 0),
+        ("control", "usage", 1),
+    ] {
+        let claim = f.claim(&Request::new(case)).await;
         let mut connection = PgConnection::connect(&f.url).await.unwrap();
         let mut tx = connection.begin().await.unwrap();
         let tx = SqlxTransaction::new(&mut tx);
         let step = claim.once(&tx, "order", async |tx| {
             let mut locked = tx.lock().await?;
             locked.execute("SELECT 1 / 0").await.unwrap_err();
-            locked.begin().await.unwrap_err();
-            if !is_control {
+            if case == "failed begin" {
+                locked.begin().await.unwrap_err();
+            } else {
+                // sqlx 0.8 sends this itself after a failed nested `begin`.
+                locked.execute("ROLLBACK").await.unwrap();
+            }
+            if case != "control" {
                 drop(locked);
                 locked = tx.lock().await?;
             }
             locked.execute(INSERT).await.unwrap();
             Ok(())
         });
-        assert_eq!(kind(step.await.err().as_ref()), "usage");
-        assert_eq!(count(&db, "orders").await, orders);
+        assert_eq!(kind(step.await.err().as_ref()), error, "{case}");
+        assert_eq!(count(&db, "orders").await, orders, "{case}");
     }
 }
 

@@ -27,7 +27,7 @@ impl<'a> SqlxTransaction<'a> {
     /// # Errors
     ///
     /// Fails if the transaction has ended, because a statement would commit without the step's
-    /// record. sqlx rolls it back silently when a nested `begin` fails or is cancelled.
+    /// record. sqlx 0.8 rolls it back silently when a nested `begin` fails or is cancelled.
     pub async fn lock(&self) -> Result<impl DerefMut<Target = PgConnection> + Send, EffectError> {
         let mut connection = self.0.0.lock().await;
         let check = connection.execute("SAVEPOINT claimlock_check; RELEASE claimlock_check");
