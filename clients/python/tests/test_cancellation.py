@@ -2,16 +2,19 @@
 
 import asyncio
 import gc
+import inspect
 import signal
 import subprocess
 import sys
 import textwrap
 import threading
 import time
+from typing import Any
 
 import pytest
 
 from claimlock import AsyncClaimlock, Claimlock, Effect, LossReason, Request, outcome
+from claimlock._core import runtime
 from claimlock.testing import Proxy, Service
 
 from .conftest import eventually
@@ -117,6 +120,23 @@ def test_sigint_releases_grants(claimlock_service: Service, claimlock_client: Cl
     assert "Exception ignored" not in errors
     assert is_free(claimlock_client, name)
     eventually(lambda: is_free(claimlock_client, name + "-other"))
+
+
+@pytest.mark.parametrize("is_posted", [False, True])
+def test_interrupted_start_leaves_no_unawaited_coroutine(monkeypatch: pytest.MonkeyPatch, is_posted: bool) -> None:
+    running, work = runtime.current(), asyncio.sleep(0.01)
+    ended = threading.Event()
+
+    def interrupt(*args: Any) -> None:
+        monkeypatch.undo()
+        if is_posted:
+            running.loop.post(*args)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(running.loop, "post", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        running.submit(lambda: work, ended.set)
+    eventually(lambda: inspect.getcoroutinestate(work) == inspect.CORO_CLOSED and ended.is_set() == is_posted)
 
 
 def test_interrupted_call_rolls_back(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:

@@ -62,7 +62,7 @@ class Runtime:
         """Starts a coroutine on the loop, in the caller's context."""
         if threading.current_thread() is self.thread:
             raise RuntimeError("calling the client from its background thread would deadlock")
-        return Job(self.loop, make(), on_done)
+        return Job(self.loop, make, on_done)
 
     def run[T](self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
         """Runs a coroutine on the loop and blocks. With ``cancel``, an exception such as KeyboardInterrupt stops it."""

@@ -17,10 +17,22 @@ class Job[T]:
     _task: asyncio.Task[None]
     _result: T
 
-    def __init__(self, loop: EventLoop, work: Coroutine[Any, Any, T], on_done: Callable[[], object]) -> None:
+    def __init__(
+        self, loop: EventLoop, make: Callable[[], Coroutine[Any, Any, T]], on_done: Callable[[], object]
+    ) -> None:
         self._loop = loop
         self._errors: list[BaseException] = []
-        loop.post(self._start, work, on_done)
+        work = make()
+        try:
+            loop.post(self._start, work, on_done)
+        except BaseException:
+            # After a KeyboardInterrupt, only the loop knows whether the coroutine was posted.
+            loop.post(self._close_unless_started, work)
+            raise
+
+    def _close_unless_started(self, work: Coroutine[Any, Any, T]) -> None:
+        if not hasattr(self, "_task"):
+            work.close()
 
     def _start(self, work: Coroutine[Any, Any, T], on_done: Callable[[], object]) -> None:
         self._task = self._loop.create_task(self._run(work, on_done))
