@@ -350,7 +350,7 @@ async fn serve(
         store.record_data_loss(name.clone());
     }
     let refuses_possible_loss = settings.refuse_claims_after_possible_data_loss;
-    let refuses = settings.refuse_claims_after_data_loss || refuses_possible_loss;
+    let refuses = settings.refuse_claims_after_data_loss;
     let ledger = ledger::settings(settings, &limits)
         .map(|settings| Ledger::open(settings, encryptor, metrics.clone()))
         .transpose()?;

@@ -102,7 +102,8 @@ pub struct Config {
     pub no_ledger_cache: bool,
     /// Which failovers of the ledger may lose commits.
     pub ledger_standbys: Standbys,
-    /// Whether a failover that the cache cannot vouch for counts as a loss of the ledger.
+    /// Whether a failover that the cache cannot vouch for counts as a loss of the ledger. It
+    /// applies only with `refuse_claims_after_data_loss`.
     pub refuse_claims_after_possible_data_loss: bool,
     /// Whether spans have keys, scopes and resources.
     pub trace_identifiers: bool,

@@ -48,7 +48,7 @@ Examples:
       jq -r '.checks[] | select(.level != \"ok\") | .finding'
 
 Checks the store, lock quorum, ledger, steps databases and TLS certificate that claimlock serve would use with the same \
-settings, and each server at --endpoint with its uncertain claims. An unacknowledged data loss is a warning. \
+settings, and each server at --endpoint with its uncertain claims. An unacknowledged data loss fails if it stops new claims. \
 Each check reports ok, warn or FAIL, with a suggested fix. \
 To test permissions, it writes Redis keys that are removed within seconds; it never writes to the \
 ledger. Each step is limited by --store-timeout or --ledger-timeout (at least 1s), or by \
@@ -168,6 +168,7 @@ impl Doctor {
                 true => data_loss::read_stores(&loaded.settings).await,
                 false => None,
             };
+        let refuses_claims = loaded.settings.refuse_claims_after_data_loss;
         let checks: Vec<_> = check_settings(&loaded, fails_on_warnings)
             .into_iter()
             .chain(store_checks)
@@ -175,7 +176,7 @@ impl Doctor {
             .chain(ledger_checks)
             .chain(certificate::run(&loaded.settings))
             .chain(server_checks)
-            .chain(data_loss::checks(losses, stored_losses))
+            .chain(data_loss::checks(losses, stored_losses, refuses_claims))
             .chain(step_checks)
             .collect();
         let worst = checks.iter().map(|check| check.level).max();

@@ -23,8 +23,7 @@ const SETTINGS: [(&str, &str); 13] = [
     ("steps-database-url-file", "File that contains that URL"),
     (
         "ledger-url",
-        "A PostgreSQL ledger. Also enables refuse-claims-after-data-loss and \
-         refuse-claims-after-possible-data-loss",
+        "A PostgreSQL ledger, which keeps claims if Redis loses them",
     ),
     ("ledger-url-file", "File that contains that URL"),
     (

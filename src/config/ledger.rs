@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::Config;
 use claimlock_common::postgres::connection_string;
 use claimlock_common::postgres::connection_string::ConnectionString;
 use claimlock_common::settings::setting::{Setting, Topic};
@@ -90,16 +91,19 @@ pub(super) const NO_CACHE: Setting = Setting::switch(
 pub(super) const STANDBYS: Setting = Setting::new(
     "ledger-standbys",
     "KIND",
-    "With --refuse-claims-after-data-loss, the failovers after which new claims need Redis or an \
-     operator: all (`asynchronous`), none (`synchronous`), or those from a primary without a \
-     synchronous standby (`auto`)",
+    "The failovers after which new claims need Redis or an operator: all (`asynchronous`), none \
+     (`synchronous`), or those from a primary without a synchronous standby (`auto`)",
 )
 .default("auto");
 
-pub(super) const REFUSE_POSSIBLE_LOSS: Setting = Setting::switch(
+/// It has no fixed default, which `claimlock config` would print. In that file it would then
+/// override a later `--refuse-claims-after-data-loss=false`.
+const REFUSE_POSSIBLE_LOSS: Setting = Setting::optional_switch(
     "refuse-claims-after-possible-data-loss",
-    "Like --refuse-claims-after-data-loss, and also wait for an operator if Redis restarted or was \
-     unavailable during such a failover, because both stores may then lack the last claims",
+    "Also wait for an operator if Redis restarted or was unavailable during such a failover, because \
+     both stores may then lack the last claims. Setting it to true overrides \
+     --refuse-claims-after-data-loss=false",
+    "true, unless refuse-claims-after-data-loss is false",
 );
 
 const NO_MIGRATE: Setting = Setting::switch(
@@ -132,6 +136,27 @@ pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError>
         connections: sources.count(&CONNECTIONS)?,
         timeout: sources.duration(&TIMEOUT)?,
         may_migrate: !sources.switch(&NO_MIGRATE)?,
+    })
+}
+
+/// Reads whether claims are refused after a possible loss. `after_loss` is the refusal after a
+/// proven one.
+pub(super) fn refuses_possible_loss(
+    sources: &mut Sources,
+    after_loss: bool,
+) -> Result<bool, SettingsError> {
+    let explicit = sources.optional(&REFUSE_POSSIBLE_LOSS, values::boolean)?;
+    Ok(explicit.unwrap_or(after_loss))
+}
+
+/// Warns if the two refusals contradict each other. The safer one applies.
+pub(super) fn refusal_warning(settings: &Config) -> Option<Warning> {
+    let is_overridden =
+        settings.refuse_claims_after_possible_data_loss && !settings.refuse_claims_after_data_loss;
+    is_overridden.then(|| Warning {
+        about: vec![REFUSE_POSSIBLE_LOSS.name.to_owned()],
+        advice: "overrides refuse-claims-after-data-loss=false, so claims are refused after a \
+                 loss; remove one of the two settings",
     })
 }
 

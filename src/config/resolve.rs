@@ -33,6 +33,8 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
     warnings.extend(strict::warnings(flags, &sources, &settings));
     warnings.extend(encryption::warning(&sources));
     warnings.extend(ledger::warning(&settings.ledger));
+    warnings.extend(ledger::refusal_warning(&settings));
+    settings.refuse_claims_after_data_loss |= settings.refuse_claims_after_possible_data_loss;
     let ledger_url = settings.ledger.url.as_ref();
     warnings.extend(ledger_url.and_then(|url| url.ssl_warning("ledger-url")));
     warnings.extend((settings.steps_databases.iter()).filter_map(|it| it.warning()));
@@ -54,6 +56,7 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
     let strict = sources.switch(&schema::STRICT)?;
     let grpc_addr = sources.get(&listeners::GRPC_ADDR, values::address)?;
     let http_addr = sources.get(&listeners::HTTP_ADDR, values::address)?;
+    let after_loss;
     let mut settings = Config {
         strict,
         grpc_addr,
@@ -71,14 +74,17 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
         data_dir: store::data_dir(sources)?,
         embedded_fsync: sources.get(&store::EMBEDDED_FSYNC, store::fsync)?,
         embedded_max_memory: store::embedded_max_memory(sources)?,
-        refuse_claims_after_data_loss: sources.switch(&store::REFUSE_AFTER_LOSS)?,
+        refuse_claims_after_data_loss: {
+            after_loss = sources.switch(&store::REFUSE_AFTER_LOSS)?;
+            after_loss
+        },
         record_data_loss: sources.optional(&store::RECORD_LOSS, |name| Ok(name.to_owned()))?,
         lock_quorum: quorum::read(sources)?,
         ledger: ledger::read(sources)?,
         ledger_cache_ttl: listeners::optional_limit(sources, &ledger::CACHE_TTL)?,
         no_ledger_cache: sources.switch(&ledger::NO_CACHE)?,
         ledger_standbys: sources.get(&ledger::STANDBYS, ledger::standbys)?,
-        refuse_claims_after_possible_data_loss: sources.switch(&ledger::REFUSE_POSSIBLE_LOSS)?,
+        refuse_claims_after_possible_data_loss: ledger::refuses_possible_loss(sources, after_loss)?,
         steps_databases: steps::read(sources)?,
         encryptor: encryption::read(sources)?,
         compress_responses: sources.switch(&limits::COMPRESS_RESPONSES)?,

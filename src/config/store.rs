@@ -48,8 +48,10 @@ pub(super) const URL: Setting = Setting::new(
 pub(super) const REFUSE_AFTER_LOSS: Setting = Setting::switch(
     "refuse-claims-after-data-loss",
     "After Redis or the ledger has lost claims, grant no new ones until an operator runs claimlock \
-     data-loss acknowledge. Set it on every instance",
-);
+     data-loss acknowledge. With false, a retry of a lost key runs its work again. Use the same \
+     value on every instance",
+)
+.default("true");
 
 pub(super) const RECORD_LOSS: Setting = Setting::new(
     "record-data-loss",

@@ -14,6 +14,7 @@ use crate::metrics::{Metrics, TenantLimit};
 use crate::store::Store;
 use crate::store::embedded::inspect::{ServerStatus, inspect};
 use claimlock_ctl::{DATA_LOSS_ADVICE as ADVICE, describe_data_loss as describe};
+use claimlock_domain::data_loss::{FAILOVER, LEDGER, REDIS};
 use claimlock_domain::encryption::Encryptor;
 
 const CHECK: &str = "data loss";
@@ -22,6 +23,7 @@ const CHECK: &str = "data loss";
 pub(in crate::doctor) fn checks(
     from_server: Option<Result<Vec<DataLoss>, Failure>>,
     from_stores: Option<Vec<DataLoss>>,
+    refuses_claims: bool,
 ) -> Vec<Check> {
     use FailureKind::{Forbidden, Unauthenticated};
     let losses = match (from_server, from_stores) {
@@ -39,8 +41,14 @@ pub(in crate::doctor) fn checks(
     if losses.is_empty() {
         return vec![Check::ok(CHECK, "no unacknowledged loss is recorded")];
     }
-    let warn = |loss| Check::warn(CHECK, describe(loss), ADVICE);
-    losses.iter().map(warn).collect()
+    let check = |loss: &DataLoss| {
+        if refuses_claims && [REDIS, LEDGER, FAILOVER].contains(&loss.store()) {
+            let advice = format!("it stops new claims; {ADVICE}");
+            return Check::fail(CHECK, describe(loss), advice);
+        }
+        Check::warn(CHECK, describe(loss), ADVICE)
+    };
+    losses.iter().map(check).collect()
 }
 
 /// Needs neither a running server nor a credential for one, and writes nothing.

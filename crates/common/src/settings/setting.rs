@@ -49,6 +49,15 @@ impl Setting {
         Self::new(name, BOOLEAN, help).default("false")
     }
 
+    /// A switch with a third state, unset, which has the given effect.
+    pub const fn optional_switch(
+        name: &'static str,
+        help: &'static str,
+        if_unset: &'static str,
+    ) -> Self {
+        Self::new(name, BOOLEAN, help).if_unset(if_unset)
+    }
+
     pub const fn default(mut self, value: &'static str) -> Self {
         self.default = Some(value);
         self

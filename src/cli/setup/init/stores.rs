@@ -93,8 +93,6 @@ pub(super) fn add_redis_and_ledger(
         }
         let url = relocate("ledger", parameters, server)?;
         server.set("ledger-url", url);
-        server.set("refuse-claims-after-data-loss", true);
-        server.set("refuse-claims-after-possible-data-loss", true);
     }
     Ok(warnings)
 }
