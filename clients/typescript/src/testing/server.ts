@@ -113,6 +113,8 @@ class ServerProcess implements TestServer {
         ...withoutSettings(process.env),
         CLAIMLOCK_STORE_TIMEOUT: STORE_TIMEOUT,
         CLAIMLOCK_EXIT_ON_STDIN_CLOSE: "true",
+        // A test may flush the store. A flag overrides the variable.
+        CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS: "false",
       },
     });
     // Clean up even if the test never stops the server.

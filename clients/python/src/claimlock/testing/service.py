@@ -89,6 +89,8 @@ class Service:
         kept = {name: value for name, value in os.environ.items() if not name.startswith("CLAIMLOCK_")}
         self._environ = {**kept, "CLAIMLOCK_STORE_TIMEOUT": _STORE_TIMEOUT, **environ}
         self._environ.setdefault("CLAIMLOCK_EXIT_ON_STDIN_CLOSE", "true")
+        # A test may flush the store.
+        self._environ.setdefault("CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS", "false")
         # Keep the path short, because it contains the store's Unix socket.
         self._directory = Path(tempfile.mkdtemp(prefix="claimlock-"))
         self._process: subprocess.Popen[str] | None = None

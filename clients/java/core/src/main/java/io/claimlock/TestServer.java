@@ -88,6 +88,8 @@ public final class TestServer implements AutoCloseable {
     command.command().addAll(flags);
     // Standard input is a pipe, which closes even if this JVM is killed.
     command.environment().put("CLAIMLOCK_EXIT_ON_STDIN_CLOSE", "true");
+    // A test may flush the store. A flag overrides the variable.
+    command.environment().put("CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS", "false");
     process = command.redirectError(Redirect.appendTo(directory.resolve("log").toFile())).start();
     Matcher line = Pattern.compile("gRPC on (\\S+)").matcher(firstLine(process));
     if (!line.find()) {
