@@ -4,6 +4,7 @@ use super::Ledger;
 use super::claims::millis;
 use super::error::into_failure;
 use super::query::read;
+use super::replication::commit_durably;
 use super::statement::{Parameter, Statement, StatementKind};
 use claimlock_domain::data_loss::DataLoss;
 use claimlock_domain::failure::Failure;
@@ -12,7 +13,10 @@ use tokio_postgres::types::{Json, Type};
 
 const MERGE: Statement = Statement {
     kind: StatementKind::Watch,
-    text: "SELECT claimlock.merge_data_losses($1, $2) AS losses",
+    text: concat!(
+        "SELECT claimlock.merge_data_losses($1, $2) AS losses, ",
+        commit_durably!()
+    ),
     idempotent: true,
     batchable: false,
 };

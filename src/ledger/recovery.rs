@@ -1,6 +1,7 @@
 //! Statements for recovering lost commits from the cache. `coordinator/tiers/recovery.rs` decides.
 
 use super::query::read;
+use super::replication::commit_durably;
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, incarnation};
 use claimlock_domain::failure::Failure;
@@ -28,21 +29,29 @@ const HAS_STATE: Statement = Statement {
 };
 const STATE: Statement = Statement {
     text: concat!(
-        "SELECT * FROM claimlock.recovery_state($1) WHERE ",
+        "SELECT *, ",
+        commit_durably!(),
+        " FROM claimlock.recovery_state($1) WHERE ",
         incarnation::current!(),
         " = $2"
     ),
     ..VERSIONS
 };
 const SKIP: Statement = Statement {
-    text: "SELECT claimlock.skip_versions($1, $2)",
+    text: concat!(
+        "SELECT claimlock.skip_versions($1, $2), ",
+        commit_durably!()
+    ),
     ..VERSIONS
 };
 /// Does not wait for an application's transaction, which may stay open for a long time.
 const BUMP: Statement = Statement {
-    text: "UPDATE claimlock.claims SET version = nextval('claimlock.version') \
+    text: concat!(
+        "UPDATE claimlock.claims SET version = nextval('claimlock.version') \
            WHERE (tenant, scope, key) = (SELECT tenant, scope, key FROM claimlock.claims \
-             WHERE tenant = $1 AND scope = $2 AND key = $3 FOR UPDATE SKIP LOCKED)",
+             WHERE tenant = $1 AND scope = $2 AND key = $3 FOR UPDATE SKIP LOCKED) RETURNING ",
+        commit_durably!()
+    ),
     ..VERSIONS
 };
 

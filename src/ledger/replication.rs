@@ -22,6 +22,18 @@ macro_rules! is_synchronous {
     };
 }
 
+/// An SQL expression that makes its transaction's commit wait for the disk. It lasts only for that
+/// transaction, so it works behind a pooler and affects none of its other clients.
+///
+/// `on` would also wait for a standby, which the operator has chosen not to do. With `local`,
+/// `is_synchronous!` stays false, so a failover still counts as one that may lose commits.
+macro_rules! commit_durably {
+    () => {
+        "CASE WHEN current_setting('synchronous_commit') = 'off' \
+         THEN set_config('synchronous_commit', 'local', true) END"
+    };
+}
+
 /// The statement text for [`Ledger::call`]. Appends the column `needs_barrier`: a transaction
 /// without an ID wrote nothing, so its commit does not wait.
 ///
@@ -34,7 +46,9 @@ macro_rules! select {
             $columns,
             ", pg_current_xact_id_if_assigned() IS NULL AND ",
             $crate::ledger::replication::is_synchronous!(),
-            " AS needs_barrier FROM ",
+            " AS needs_barrier, ",
+            $crate::ledger::replication::commit_durably!(),
+            " FROM ",
             $function,
             " WHERE (",
             $crate::ledger::incarnation::current!(),
@@ -45,6 +59,7 @@ macro_rules! select {
     };
 }
 
+pub(crate) use commit_durably;
 pub(crate) use is_synchronous;
 pub(crate) use select;
 

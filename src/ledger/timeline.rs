@@ -1,7 +1,7 @@
 //! The ledger's record of its last failover. `coordinator/tiers/recovery/failover.rs` decides.
 
 use super::query::read;
-use super::replication::is_synchronous;
+use super::replication::{commit_durably, is_synchronous};
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, incarnation};
 use claimlock_domain::data_loss::Standbys;
@@ -18,7 +18,9 @@ const CAN_CHECK: Statement = Statement {
 };
 const CHECK: Statement = Statement {
     text: concat!(
-        "SELECT * FROM claimlock.check_timeline($1, ",
+        "SELECT *, ",
+        commit_durably!(),
+        " FROM claimlock.check_timeline($1, ",
         is_synchronous!(),
         ", $2, $3) WHERE ",
         incarnation::current!(),

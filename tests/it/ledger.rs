@@ -6,6 +6,7 @@ mod clocks;
 mod common;
 mod connecting;
 mod connections;
+mod durability;
 mod failover;
 mod fast_paths;
 #[cfg(feature = "faults")]

@@ -230,11 +230,11 @@ fn check_durability(server: &Server) -> Vec<Check> {
              prevents partial page writes",
         ));
     }
-    if !server.synchronous_commit {
+    if server.skips_standby {
         checks.push(Check::warn(
             CHECK,
-            "synchronous_commit is off: a PostgreSQL crash can lose recent completions, causing \
-             duplicate work",
+            "synchronous_commit is off or local, so commits do not wait for the synchronous standby: \
+             a failover can lose recent completions",
             format!(
                 "ALTER ROLE {} SET synchronous_commit = on, then restart Claimlock",
                 server.user

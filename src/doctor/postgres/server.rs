@@ -24,8 +24,8 @@ pub(crate) struct Server {
     pub fsync: bool,
     /// Torn pages can be recovered after a crash.
     pub full_page_writes: bool,
-    /// This user's commits are acknowledged only once they are on disk.
-    pub synchronous_commit: bool,
+    /// The server has a synchronous standby, but this user's commits do not wait for it.
+    pub skips_standby: bool,
     /// Autovacuum reclaims dead rows.
     pub autovacuum: bool,
     /// This user's bind parameters can appear in the server log.
@@ -43,7 +43,8 @@ pub(super) async fn inspect(probe: &mut Probe) -> Result<Server, Unreachable> {
         SELECT current_setting('server_version'), current_setting('server_version_num')::int,
           pg_is_in_recovery(), current_setting('default_transaction_read_only') = 'on',
           current_setting('server_encoding'), current_setting('fsync') = 'on',
-          current_setting('full_page_writes') = 'on', current_setting('synchronous_commit') <> 'off',
+          current_setting('full_page_writes') = 'on',
+          current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') IN ('off', 'local'),
           current_setting('autovacuum') = 'on' AND current_setting('track_counts') = 'on',
           current_setting('log_parameter_max_length_on_error') <> '0' OR (
             current_setting('log_parameter_max_length') <> '0' AND (
@@ -66,7 +67,7 @@ pub(super) async fn inspect(probe: &mut Probe) -> Result<Server, Unreachable> {
         encoding: row.try_get(4)?,
         fsync: row.try_get(5)?,
         full_page_writes: row.try_get(6)?,
-        synchronous_commit: row.try_get(7)?,
+        skips_standby: row.try_get(7)?,
         autovacuum: row.try_get(8)?,
         logs_values: row.try_get(9)?,
         user: row.try_get(10)?,

@@ -185,21 +185,23 @@ async fn tls() {
 
 #[tokio::test]
 async fn durability_and_vacuum() {
-    let conf = vec!["autovacuum = off".to_owned()];
+    let conf = ["autovacuum = off", "synchronous_standby_names = 'absent'"];
+    let conf = conf.map(str::to_owned).into();
     let (f, server) = tokio::join!(setup(), postgres(|o| o.conf = conf));
     let db = server.database().await;
     let report = full_report(&f, &db.url()).await;
     let (fail, warn) = ("fail ledger durability", "warn ledger durability");
     report.has(fail, "fsync", "ALTER SYSTEM SET fsync = on");
     report.has(warn, "full_page_writes", "full_page_writes = on");
-    report.has(warn, "synchronous_commit", "");
+    report.has(warn, "synchronous standby", "synchronous_commit = on");
     report.has("warn ledger vacuum", "autovacuum", "autovacuum = on");
     assert_eq!(report.output.code, 83);
 
+    sql(&db, "ALTER SYSTEM SET synchronous_standby_names = ''").await;
     for setting in ["fsync", "full_page_writes", "autovacuum"] {
         sql(&db, &format!("ALTER SYSTEM SET {setting} = on")).await;
     }
-    let changes = "SELECT pg_reload_conf(); ALTER ROLE postgres SET synchronous_commit = on; \
+    let changes = "SELECT pg_reload_conf(); \
                    ALTER TABLE claimlock.claims SET (autovacuum_enabled = false)";
     sql(&db, changes).await;
     let client = db.connect().await;
