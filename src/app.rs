@@ -331,8 +331,10 @@ async fn serve(
         encryptor.clone(),
         metrics.clone(),
     )?;
-    if settings.strict {
-        store.require_noeviction();
+    match settings.strict {
+        Some(true) => store.require_noeviction(),
+        None => store.refuse_evictable_grants(),
+        Some(false) => {}
     }
     if settings.redis_assume_noeviction {
         store.assume_noeviction();
@@ -357,7 +359,7 @@ async fn serve(
     let mut ledger_task = AbortOnDropHandle::new(match &ledger {
         Some(ledger) => {
             let variables = settings.ledger.redirecting_variables();
-            if settings.strict || refuses || !variables.is_empty() {
+            if settings.strict == Some(true) || refuses || !variables.is_empty() {
                 ledger.require_confirmation(variables);
             }
             if refuses {

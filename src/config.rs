@@ -51,13 +51,12 @@ pub use ledger::LedgerAccess;
 pub use quorum::LockQuorum;
 pub use redis_url::RedisUrl;
 pub(crate) use store::{Fsync, RedisAccess};
-pub(crate) use strict::is_unsafe;
 
 /// The server's settings. `docs/configuration.md` lists their defaults and ranges.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Whether to refuse to serve with an unsafe configuration, instead of warning.
-    pub strict: bool,
+    /// Whether unsafe configurations are refused; `None` refuses only the dangerous ones.
+    pub strict: Option<bool>,
     /// The gRPC listen address.
     pub grpc_addr: SocketAddr,
     /// The HTTP listen address for health checks and metrics.
@@ -259,7 +258,7 @@ impl AllSettingsArgs {
         Ok((server, client))
     }
 
-    /// Whether `--strict` is on the command line, rather than in the environment or the file.
+    /// Whether `--strict` is set on the command line, rather than in the environment or the file.
     pub(crate) fn has_strict_flag(&self) -> bool {
         let strict = self.flags.0.get(schema::STRICT.name);
         strict.is_some_and(|value| value.origin == Origin::Flag)

@@ -18,7 +18,7 @@ use checks::{
     Check, Level, MIN_TIMEOUT, certificate, data_loss, embedded, ledger, quorum, replication,
     server, steps, store, store_ids, topology, uncertain,
 };
-use claimlock_common::settings::{ClientSettings, SettingsError};
+use claimlock_common::settings::{ClientSettings, SettingsError, Warning};
 use claimlock_ctl::terminal::output;
 use claimlock_ctl::terminal::output::{Format, TableOutput};
 use claimlock_ctl::terminal::progress::Progress;
@@ -93,7 +93,8 @@ impl Doctor {
             output::write(store_ids::lines(&loaded.settings, nonce).await?.as_bytes())?;
             return Ok(ExitCode::SUCCESS);
         }
-        let fails_on_warnings = loaded.settings.strict && self.settings.has_strict_flag();
+        let fails_on_warnings =
+            loaded.settings.strict == Some(true) && self.settings.has_strict_flag();
         if self.acl {
             if fails_on_warnings {
                 return Err(SettingsError::new("--acl cannot be used with --strict").into());
@@ -169,7 +170,7 @@ impl Doctor {
                 false => None,
             };
         let refuses_claims = loaded.settings.refuse_claims_after_data_loss;
-        let checks: Vec<_> = check_settings(&loaded, fails_on_warnings)
+        let checks: Vec<_> = check_settings(&loaded)
             .into_iter()
             .chain(store_checks)
             .chain(quorum_checks)
@@ -216,17 +217,12 @@ fn to_json(is_healthy: bool, checks: &[Check]) -> serde_json::Value {
     json!({"healthy": is_healthy, "checks": checks})
 }
 
-fn check_settings(loaded: &LoadedConfig, fails_on_warnings: bool) -> Vec<Check> {
-    let fails_if_unsafe = loaded.settings.strict && !fails_on_warnings;
-    let warnings = loaded.warnings.iter();
-    warnings
-        .map(
-            |warning| match fails_if_unsafe && crate::config::is_unsafe(warning) {
-                true => Check::fail("settings", warning.about.join(", "), warning.advice),
-                false => Check::warn("settings", warning.about.join(", "), warning.advice),
-            },
-        )
-        .collect()
+fn check_settings(loaded: &LoadedConfig) -> Vec<Check> {
+    let check = |warning: &Warning| match loaded.refuses(warning) {
+        true => Check::fail("settings", warning.about.join(", "), warning.advice),
+        false => Check::warn("settings", warning.about.join(", "), warning.advice),
+    };
+    loaded.warnings.iter().map(check).collect()
 }
 
 async fn check_store(loaded: &LoadedConfig) -> Vec<Check> {

@@ -12,6 +12,7 @@ pub(crate) mod connector;
 mod data_loss;
 pub(crate) mod embedded;
 mod errors;
+mod eviction;
 #[cfg(any(fuzzing, test))]
 #[allow(unreachable_pub, reason = "exported only to the fuzzers")]
 pub(crate) mod fuzzing;
@@ -105,6 +106,8 @@ pub(crate) struct StoreInner {
     failed_checks: AtomicU64,
     /// Whether a primary that may evict keys is unhealthy and grants nothing.
     is_strict: AtomicBool,
+    /// Whether a primary that is known to evict keys grants nothing new, but stays healthy.
+    refuses_evictable_grants: AtomicBool,
     /// Whether the operator vouches for an eviction policy that Redis does not report.
     assumes_noeviction: AtomicBool,
     /// Whether a ledger has the claims.
@@ -179,6 +182,7 @@ impl Store {
             up: AtomicBool::new(true),
             failed_checks: AtomicU64::new(0),
             is_strict: AtomicBool::new(false),
+            refuses_evictable_grants: AtomicBool::new(false),
             assumes_noeviction: AtomicBool::new(false),
             is_cache: AtomicBool::new(false),
             losses: watch::Sender::default(),

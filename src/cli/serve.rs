@@ -21,13 +21,13 @@ Main settings:
   --tls-cert-file <PATH>      Certificate; enables TLS
   --tls-key-file <PATH>       Its private key
   --credentials-file <PATH>   Clients' credentials; enables authentication
-  --strict                    Refuse unsafe settings instead of warning
+  --strict                    Refuse all unsafe settings, not just the worst
 
 Run claimlock serve --help for all settings, their variables and examples.";
 
 const EXAMPLES: &str = "\
 Flags override environment variables, which override the configuration file. An empty variable is \
-treated as unset. Run claimlock config to print the effective settings.
+treated as unset, or refused if that is dangerous. Run claimlock config to print the effective settings.
 
 Examples:
   With the embedded store, in the user's data directory:

@@ -4,7 +4,7 @@ use claimlock_common::settings::{PREFIX, SettingsError, Warning};
 use std::ffi::OsString;
 
 /// Variables that clients read, or that `once` and `lock` set for a job. `serve` ignores them.
-pub(crate) const CLIENT_VARIABLES: [&str; 15] = [
+pub(crate) const CLIENT_VARIABLES: [&str; 17] = [
     "CLAIMLOCK_ENDPOINT",
     "CLAIMLOCK_TENANT",
     "CLAIMLOCK_CREDENTIAL",
@@ -14,6 +14,8 @@ pub(crate) const CLIENT_VARIABLES: [&str; 15] = [
     "CLAIMLOCK_CLIENT_KEY_FILE",
     "CLAIMLOCK_CALL_TIMEOUT",
     "CLAIMLOCK_KEY",
+    "CLAIMLOCK_SCOPE",
+    "CLAIMLOCK_CHECKPOINT",
     "CLAIMLOCK_RESOURCE",
     "CLAIMLOCK_TOKEN",
     "CLAIMLOCK_FENCING_TOKEN",
@@ -24,6 +26,8 @@ pub(crate) const CLIENT_VARIABLES: [&str; 15] = [
 
 pub(super) const UNKNOWN: &str =
     "unknown environment variables are ignored; claimlock serve --help lists the known ones";
+pub(super) const MISSPELT: &str =
+    "is not a setting, and has no effect; rename or remove the variable";
 const KUBERNETES: &str = "Kubernetes service link variables are ignored; \
                           set enableServiceLinks: false in the pod spec to remove them";
 
@@ -37,35 +41,59 @@ pub(super) fn refuse_removed_variable() -> Result<(), SettingsError> {
     }
 }
 
-/// Warns about unknown variables that start with [`PREFIX`]. Values may be secrets and are omitted.
+/// Warns about variables that resemble one of `known`, and other unknown ones that start with
+/// [`PREFIX`]. Values may be secrets and are omitted.
 pub(super) fn unknown_variables(
     environment: impl Iterator<Item = (OsString, OsString)>,
-    known: impl Fn(&str) -> bool,
+    known: &[String],
 ) -> Vec<Warning> {
+    let mut misspelt = Vec::new();
     let mut unknown = Vec::new();
     let mut injected = Vec::new();
     for (name, value) in environment {
         let name = name.to_string_lossy().into_owned();
-        if !name.starts_with(PREFIX) || known(&name) || CLIENT_VARIABLES.contains(&&*name) {
+        if known.contains(&name) || CLIENT_VARIABLES.contains(&&*name) {
             continue;
         }
-        if is_injected_by_kubernetes(&name, &value.to_string_lossy()) {
+        let has_prefix = name.starts_with(PREFIX);
+        if has_prefix && is_injected_by_kubernetes(&name, &value.to_string_lossy()) {
             injected.push(name);
-        } else {
+        } else if let Some(intended) = near_miss(&name, known) {
+            misspelt.push(format!("{name} (did you mean {intended}?)"));
+        } else if has_prefix {
             unknown.push(name);
         }
     }
-    [(unknown, UNKNOWN), (injected, KUBERNETES)]
-        .into_iter()
-        .filter(|(variables, _)| !variables.is_empty())
-        .map(|(mut variables, advice)| {
-            variables.sort();
-            Warning {
-                about: variables,
-                advice,
-            }
-        })
-        .collect()
+    [
+        (misspelt, MISSPELT),
+        (unknown, UNKNOWN),
+        (injected, KUBERNETES),
+    ]
+    .into_iter()
+    .filter(|(variables, _)| !variables.is_empty())
+    .map(|(mut variables, advice)| {
+        variables.sort();
+        Warning {
+            about: variables,
+            advice,
+        }
+    })
+    .collect()
+}
+
+/// The closest of `known` that is at most two edits from `name`, ignoring case and a `_FILE` suffix.
+fn near_miss<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
+    const MAX_EDITS: usize = 2;
+    let name = name.to_ascii_uppercase();
+    let edits = |a: &str, b: &str| match a.len().abs_diff(b.len()) {
+        0..=MAX_EDITS => strsim::osa_distance(a, b),
+        difference => difference,
+    };
+    let stem = name.trim_end_matches("_FILE");
+    let candidates = known
+        .iter()
+        .filter(|it| edits(&name, it).min(edits(stem, it.trim_end_matches("_FILE"))) <= MAX_EDITS);
+    candidates.min_by_key(|it| edits(&name, it))
 }
 
 /// For a service named `claimlock` or `claimlock-…`, every pod of the namespace gets
@@ -96,7 +124,7 @@ mod tests {
         let environment = variables
             .iter()
             .map(|(name, value)| (name.into(), value.into()));
-        unknown_variables(environment, |name| name == "CLAIMLOCK_GRPC_ADDR")
+        unknown_variables(environment, &["CLAIMLOCK_GRPC_ADDR".to_owned()])
     }
 
     #[test]

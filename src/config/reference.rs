@@ -9,8 +9,8 @@ const INTRODUCTION: &str = r#"# Configuration reference
 Each setting has three forms. In order of precedence:
 
 1. A flag: `--store-timeout 2s`.
-2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset, but
-   [`--strict`](operations/administration.md#strict-mode) refuses one if that is unsafe. For a setting marked †, it is always an error.
+2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset, or
+   [refused](operations/administration.md#strict-mode) if that is dangerous, as a misspelt one is. For a setting marked †, it is always an error.
 3. A key in the TOML file named by `--config` or `CLAIMLOCK_CONFIG`: `store-timeout = "2s"`.
 
 `claimlock config` prints the effective values and their sources. Durations need a unit (`500ms`, `5m`, `30d`), sizes

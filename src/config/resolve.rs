@@ -6,10 +6,10 @@ use super::{
     Config, LoadedConfig, cgroup, encryption, environment, ledger, limits, listeners,
     observability, quorum, quotas, schema, store, strict, tenants, tls,
 };
-use claimlock_common::settings::file::ConfigFile;
-use claimlock_common::settings::setting::variable;
+use claimlock_common::settings::file::{CONFIG, ConfigFile};
+use claimlock_common::settings::setting;
 use claimlock_common::settings::sources::{RawValues, Sources};
-use claimlock_common::settings::{SettingsError, steps, values};
+use claimlock_common::settings::{Origin, SettingsError, steps, values};
 use claimlock_domain::quota::Quotas;
 
 pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig, SettingsError> {
@@ -22,12 +22,9 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
     for (name, values) in &file.tenants {
         tenants::add(&mut sources, &mut settings, &file.path, name, values)?;
     }
-    let known = |name: &str| {
-        let mut all = claimlock_common::settings::setting::settings(schema::SERVER)
-            .chain([&claimlock_common::settings::file::CONFIG]);
-        all.any(|setting| variable(setting.name) == name)
-    };
-    let mut warnings = environment::unknown_variables(std::env::vars_os(), known);
+    let all = setting::settings(schema::SERVER).chain([&CONFIG]);
+    let known = Vec::from_iter(all.map(|setting| setting::variable(setting.name)));
+    let mut warnings = environment::unknown_variables(std::env::vars_os(), &known);
     let (traces, trace_warnings) = claimlock_common::telemetry::traces();
     warnings.extend(trace_warnings);
     warnings.extend(strict::warnings(flags, &sources, &settings));
@@ -38,6 +35,14 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
     let ledger_url = settings.ledger.url.as_ref();
     warnings.extend(ledger_url.and_then(|url| url.ssl_warning("ledger-url")));
     warnings.extend((settings.steps_databases.iter()).filter_map(|it| it.warning()));
+    if settings.redis_url.is_some() {
+        // In a file, the printed default would count as set, which `--strict` refuses.
+        let mut shown = sources.effective.iter_mut();
+        let fsync = shown.find(|it| it.name == store::EMBEDDED_FSYNC.name);
+        if let Some(fsync) = fsync.filter(|it| it.origin == Origin::Default) {
+            fsync.value = Err("not used with redis-url".to_owned());
+        }
+    }
     Ok(LoadedConfig {
         settings,
         effective: sources.effective,
@@ -53,7 +58,7 @@ pub(super) fn defaults() -> Config {
 
 /// `claimlock config` prints the settings in the order in which they are read here.
 fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
-    let strict = sources.switch(&schema::STRICT)?;
+    let strict = sources.optional(&schema::STRICT, values::boolean)?;
     let grpc_addr = sources.get(&listeners::GRPC_ADDR, values::address)?;
     let http_addr = sources.get(&listeners::HTTP_ADDR, values::address)?;
     let after_loss;

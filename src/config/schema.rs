@@ -12,10 +12,12 @@ const SAFETY: Topic = Topic {
     settings: &[STRICT],
 };
 
-pub(super) const STRICT: Setting = Setting::switch(
+pub(super) const STRICT: Setting = Setting::optional_switch(
     "strict",
-    "Refuse to serve with an unsafe configuration, such as an empty CLAIMLOCK_REDIS_URL or a Redis \
-     that can evict keys, instead of warning. Recommended for production",
+    "With true, refuse to serve with any unsafe configuration, including a Redis that hides its \
+     eviction policy; recommended for production. With false, only warn, even about an empty \
+     CLAIMLOCK_REDIS_URL or a Redis that can evict keys",
+    "refuse only the dangerous ones",
 )
 .security_critical();
 

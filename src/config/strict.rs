@@ -1,5 +1,6 @@
 //! Finds configurations that start, but probably without a store or protection that was intended.
-//! They cause a warning, or an error with `--strict`.
+//! By default, the dangerous ones are errors and the others are warnings. `--strict` makes all of
+//! them errors, and `--strict=false` none.
 
 use super::{Config, Fsync, LoadedConfig, environment, schema};
 use claimlock_common::settings::setting::variable;
@@ -11,6 +12,8 @@ const EMPTY_REDIS_URL: &str = "is empty, so this instance uses its own embedded 
 const EMPTY_LEDGER_URL: &str =
     "is empty, so claims are not stored in a ledger; set or remove the variable";
 const EMPTY: &str = "is empty, so a less safe default applies; set or remove the variable";
+const EMPTY_PATH: &str =
+    "is empty, so this instance may not find its existing claims; set or remove the variable";
 const NO_REDIS: &str = "is ignored without redis-url, so this instance uses its own embedded store";
 const NO_LEDGER: &str = "is ignored without ledger-url, so claims are not stored in a ledger";
 const NOT_EMBEDDED: &str = "is ignored with redis-url; set appendfsync on that Redis instead";
@@ -19,18 +22,17 @@ const NO_AUTHENTICATION: &str = "is a client setting, and this server has no aut
 const NO_TLS: &str = "is a client setting, and this server has no TLS; \
     set CLAIMLOCK_TLS_CERT_FILE or remove the variable";
 
-const UNSAFE: [&str; 9] = [
+/// These can lead to another store than the intended one, which would grant every key again.
+const DANGEROUS: [&str; 6] = [
     EMPTY_REDIS_URL,
     EMPTY_LEDGER_URL,
-    EMPTY,
+    EMPTY_PATH,
     NO_REDIS,
     NO_LEDGER,
-    NOT_EMBEDDED,
-    NO_AUTHENTICATION,
-    NO_TLS,
     // A misspelt variable has the same effect as an empty one.
-    environment::UNKNOWN,
+    environment::MISSPELT,
 ];
+const UNSAFE: [&str; 3] = [EMPTY, NOT_EMBEDDED, environment::UNKNOWN];
 
 pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) -> Vec<Warning> {
     let is_set = |name: &str| {
@@ -60,7 +62,7 @@ pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) 
             warnings.push(Warning { about, advice });
         }
     };
-    warn(empty(&["config"]), EMPTY);
+    warn(empty(&["config"]), EMPTY_PATH);
     if let Some(url) = &settings.redis_url {
         if url.endpoint().replica_acks == 0 {
             warn(empty(&["redis-replica-acks"]), EMPTY);
@@ -70,7 +72,7 @@ pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) 
         }
     } else {
         warn(empty(&["redis-url", "redis-url-file"]), EMPTY_REDIS_URL);
-        warn(empty(&["data-dir", "embedded-fsync"]), EMPTY);
+        warn(empty(&["data-dir"]), EMPTY_PATH);
         let login = ["redis-user", "redis-password", "redis-password-file"];
         warn(set(&login), NO_REDIS);
     }
@@ -89,27 +91,37 @@ pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) 
     warnings
 }
 
-/// Whether `--strict` makes the warning an error.
-pub(crate) fn is_unsafe(warning: &Warning) -> bool {
-    UNSAFE.contains(&warning.advice)
-}
-
 /// Whether the warning reports a client variable, which a command that is also a client does use.
 pub(super) fn is_about_client_variable(warning: &Warning) -> bool {
     [NO_AUTHENTICATION, NO_TLS].contains(&warning.advice)
 }
 
 impl LoadedConfig {
-    /// Fails if `--strict` is set and the configuration is unsafe.
+    /// Whether the warning stops the server.
+    pub(crate) fn refuses(&self, warning: &Warning) -> bool {
+        // A developer's shell often has a client's variables for some other server.
+        let is_exposed = !self.settings.grpc_addr.ip().to_canonical().is_loopback();
+        let is_for_client = is_about_client_variable(warning);
+        let is_dangerous = DANGEROUS.contains(&warning.advice) || (is_for_client && is_exposed);
+        match self.settings.strict {
+            Some(true) => is_dangerous || is_for_client || UNSAFE.contains(&warning.advice),
+            None => is_dangerous,
+            Some(false) => false,
+        }
+    }
+
+    /// Fails if any warning stops the server.
     pub(crate) fn enforce_strict(&self) -> Result<(), SettingsError> {
-        let problems = self.warnings.iter().filter(|warning| is_unsafe(warning));
-        let problems: Vec<_> = problems.map(Warning::to_string).collect();
-        if !self.settings.strict || problems.is_empty() {
+        let problems = self.warnings.iter().filter(|warning| self.refuses(warning));
+        let problems = Vec::from_iter(problems.map(Warning::to_string)).join(". ");
+        if problems.is_empty() {
             return Ok(());
         }
-        Err(SettingsError::new(format!(
-            "unsafe configuration refused by --strict: {}",
-            problems.join(". ")
-        )))
+        Err(SettingsError::new(match self.settings.strict {
+            Some(_) => format!("unsafe configuration refused by --strict: {problems}"),
+            None => {
+                format!("unsafe configuration: {problems}. If this is intended, set --strict=false")
+            }
+        }))
     }
 }

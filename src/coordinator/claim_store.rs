@@ -72,7 +72,6 @@ macro_rules! forward_lease {
 
 impl ClaimStore {
     forward! {
-        fn claim(claim: &Claim, nonce: &Nonce, subscribe: bool, limit: Instant) -> ClaimOutcome;
         fn renew_claim(renewal: &RenewClaim, stream: Option<StreamRequest>, limit: Instant) -> RenewOutcome;
         fn complete(completion: &Complete, limit: Instant) -> CompleteOutcome;
         fn abandon(abandonment: &Abandon, limit: Instant) -> AbandonOutcome;
@@ -91,6 +90,22 @@ impl ClaimStore {
         fn detach(StreamRequest) -> RenewOutcome;
         fn lease_status(u64) -> LeaseStatus;
         fn end_lease(u64) -> ();
+    }
+
+    pub(super) async fn claim(
+        &self,
+        claim: &Claim,
+        nonce: &Nonce,
+        subscribe: bool,
+        limit: Instant,
+    ) -> Result<ClaimOutcome, Failure> {
+        match self {
+            Self::Redis(store) if store.must_check_eviction() => {
+                boxed(|| store.claim_unless_evictable(claim, nonce, subscribe, limit)).await
+            }
+            Self::Redis(store) => store.claim(claim, nonce, subscribe, limit).await,
+            Self::Ledger(tiers) => boxed(|| tiers.claim(claim, nonce, subscribe, limit)).await,
+        }
     }
 
     pub(super) async fn resolve_claim(

@@ -29,6 +29,14 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             retry_after,
             cause,
         } => store_unavailable(tier, retry_after, &cause),
+        // It has this code and no retry delay for the same reason as `data_loss`.
+        Failure::StoreMayEvict => status(
+            Code::ResourceExhausted,
+            "new grants are refused because Redis may evict them, and would then grant them again; \
+             set its maxmemory-policy to noeviction",
+            "STORE_MAY_EVICT",
+            None,
+        ),
         Failure::DeadlineExceeded => deadline_exceeded(),
         Failure::Draining => draining(),
         Failure::Cancelled => status(Code::Cancelled, "request cancelled", "CANCELLED", None),

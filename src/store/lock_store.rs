@@ -96,6 +96,9 @@ impl LockStore {
     ) -> Result<Attempt, Failure> {
         match self {
             Self::Main(store) => {
+                if store.must_check_eviction() {
+                    Box::pin(store.require_lasting_lock(&request.id, deadline)).await?;
+                }
                 store
                     .attempt_lock(request, nonce, policy, earlier_wait, deadline)
                     .await

@@ -9,6 +9,7 @@ use claimlock_common::log_throttle::LogThrottle;
 use claimlock_common::log_throttle::health::Health;
 use redis::RedisResult;
 use std::collections::HashMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -31,6 +32,8 @@ pub(super) struct MemoryState {
     was_refused: AtomicBool,
     /// An error if Redis may evict keys. `None` before the first check.
     keeps_keys: watch::Sender<Option<Health>>,
+    /// Whether Redis reports a policy and a limit that evict keys. Empty before the first read.
+    evicts: OnceLock<AtomicBool>,
 }
 
 impl Default for MemoryState {
@@ -39,6 +42,7 @@ impl Default for MemoryState {
             cache_budget: AtomicI64::new(i64::MAX),
             was_refused: AtomicBool::new(false),
             keeps_keys: watch::Sender::new(None),
+            evicts: OnceLock::new(),
         }
     }
 }
@@ -55,6 +59,26 @@ impl MemoryState {
 
     pub(super) fn report_full(&self) {
         self.was_refused.store(true, Ordering::Relaxed);
+    }
+
+    /// `None` until the policy has been read. A hidden policy counts as `false`.
+    pub(super) fn evicts(&self) -> Option<bool> {
+        (self.evicts.get()).map(|evicts| evicts.load(Ordering::Relaxed))
+    }
+
+    /// Updates and returns [`MemoryState::evicts`].
+    pub(super) async fn read_policy(
+        &self,
+        connection: &mut MultiplexedConnection,
+    ) -> RedisResult<bool> {
+        let evicts = Usage::read(connection).await?.may_evict();
+        self.set_evicts(evicts);
+        Ok(evicts)
+    }
+
+    fn set_evicts(&self, evicts: bool) {
+        let known = self.evicts.get_or_init(|| evicts.into());
+        known.store(evicts, Ordering::Relaxed);
     }
 
     pub(super) fn eviction_problem(&self) -> Option<String> {
@@ -193,6 +217,7 @@ impl MemoryMonitor {
             }
             _ => (Usage::read(connection).await?, Instant::now()),
         };
+        state.set_evicts(usage.may_evict());
         let (is_at_limit, cache_budget) = match (usage.used, usage.limit) {
             (_, Some(0)) => (false, i64::MAX),
             (Some(used), Some(limit)) => (

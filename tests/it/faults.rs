@@ -2,6 +2,7 @@
 
 mod clock;
 pub(crate) mod data_loss;
+mod eviction;
 mod large_requests;
 mod malicious_clients;
 mod managed;

@@ -122,6 +122,8 @@ pub enum Failure {
         /// The driver error.
         cause: Cause,
     },
+    /// The grant would be stored in a Redis that evicts keys. The request had no effect.
+    StoreMayEvict,
     /// The caller's deadline passed.
     DeadlineExceeded,
     /// The server or connection is shutting down. Nothing was granted; a queue position is kept

@@ -43,7 +43,7 @@ impl Config {
         output::write(document(&loaded.effective).as_bytes())?;
         for error in unreadable {
             output::line(&format!("# Not validated: {error}"))?;
-            if loaded.settings.strict {
+            if loaded.settings.strict == Some(true) {
                 output::note(format_args!("warning: not validated: {error}"));
             }
         }

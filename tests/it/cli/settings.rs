@@ -15,8 +15,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// Every setting with a default that does not depend on the user, and another valid value.
-const SETTINGS: [(&str, &str, &str); 45] = [
-    ("strict", "false", "true"),
+const SETTINGS: [(&str, &str, &str); 43] = [
     ("grpc-addr", "127.0.0.1:7420", "127.0.0.1:0"),
     ("http-addr", "127.0.0.1:7421", "0.0.0.0:0"),
     // Any other duration requires lock-quorum-url.
@@ -30,13 +29,12 @@ const SETTINGS: [(&str, &str, &str); 45] = [
     ("redis-calls-at-once", "64", "1"),
     ("store-timeout", "1s", "10ms"),
     ("embedded-fsync", "everysec", "always"),
-    ("refuse-claims-after-data-loss", "false", "true"),
+    ("refuse-claims-after-data-loss", "true", "false"),
     ("ledger-connections", "16", "500"),
     ("ledger-timeout", "2s", "100ms"),
     ("ledger-cache-ttl", "0s", "1m"),
     ("no-ledger-cache", "false", "true"),
     ("ledger-standbys", "auto", "asynchronous"),
-    ("refuse-claims-after-possible-data-loss", "false", "true"),
     ("no-migrate", "false", "true"),
     ("max-retention", "30d", "10y"),
     ("token-retention", "10m", "24h"),
@@ -68,10 +66,11 @@ const SETTINGS: [(&str, &str, &str); 45] = [
 const WITHOUT_DEFAULT: &str = "redis-url redis-url-file redis-user redis-password \
     redis-password-file redis-ca-file redis-cert-file redis-key-file redis-sentinel-user \
     redis-sentinel-password redis-sentinel-password-file redis-replica-acks data-dir ledger-url \
-    ledger-url-file ledger-password ledger-password-file record-data-loss embedded-max-memory";
+    ledger-url-file ledger-password ledger-password-file record-data-loss embedded-max-memory \
+    refuse-claims-after-possible-data-loss";
 
 /// The settings that enable a protection.
-const PROTECTIONS: &str = "lock-quorum-url lock-quorum-url-file tls-cert-file tls-key-file \
+const PROTECTIONS: &str = "strict lock-quorum-url lock-quorum-url-file tls-cert-file tls-key-file \
     tls-client-ca-file credentials-file sealing-keys-file steps-database-url \
     steps-database-url-file";
 
@@ -122,11 +121,19 @@ impl Home {
 
     /// Supplies one setting through one of [`SOURCES`].
     fn set(&self, source: &str, name: &str, value: &str) -> RunOutput {
-        match source {
-            "flag" => run(self.command("config").arg(format!("--{name}={value}"))),
-            "environment" => self.config_with("", &[(name, value)]),
-            _ => self.config_file(&format!("{name} = {value:?}")),
-        }
+        self.set_with("", source, name, value)
+    }
+
+    fn set_with(&self, flags: &str, source: &str, name: &str, value: &str) -> RunOutput {
+        let mut command = self.command(&format!("config {flags}"));
+        run(match source {
+            "flag" => command.arg(format!("--{name}={value}")),
+            "environment" => command.env(variable(name), value),
+            _ => {
+                self.write("claimlock.toml", &format!("{name} = {value:?}"));
+                command.args(["--config", "claimlock.toml"])
+            }
+        })
     }
 
     /// Asserts that the output of `claimlock config` is a file with the same settings.

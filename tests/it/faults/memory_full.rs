@@ -207,7 +207,7 @@ async fn detected_without_info_permission() {
 #[tokio::test]
 async fn evictions_are_reported() {
     let redis = RedisServer::start().await;
-    let program = Program::serve(&redis.url(), &[]).await;
+    let program = Program::serve(&redis.url(), &["--strict=false"]).await;
     wait_for_metric(&program, "claimlock_store_may_evict", 0).await;
     redis.run("CONFIG SET maxmemory-policy volatile-lru").await;
     leave_free(&redis, 1_000_000).await;

@@ -121,6 +121,18 @@ pub async fn flush(redis: &RedisServer) {
     redis.run("FLUSHALL").await;
 }
 
+/// Waits until a loss is recorded, and acknowledges all losses.
+pub async fn acknowledge_losses(f: &Fixture) {
+    let shell = crate::support::shell::Shell::new(f.service.grpc);
+    let losses = eventually("a recorded loss", async || {
+        Some(shell.exits(0, "data-loss ls").await.stdout).filter(|it| !it.is_empty())
+    });
+    for (id, _) in losses.await.lines().filter_map(|line| line.split_once(' ')) {
+        let line = format!("data-loss acknowledge {id} --reason checked");
+        shell.exits(0, &line).await;
+    }
+}
+
 /// Deletes the ledger's rows, so that only the cache can replay.
 pub async fn truncate(sql: &Client) {
     execute(sql, "TRUNCATE claimlock.claims").await;

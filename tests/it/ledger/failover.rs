@@ -99,7 +99,7 @@ async fn lost_commits_are_recovered(instance: Instance) {
     if instance == Instance::Pooled {
         settings = on_ledger(&pooler.url("postgres"));
     }
-    settings.strict = instance != Instance::Default;
+    settings.strict = (instance != Instance::Default).then_some(true);
     let mut f = start_on(settings.clone()).await;
     let standby = populate(&f, &pg).await;
     if instance == Instance::Restarted {
@@ -117,6 +117,7 @@ async fn lost_commits_are_recovered(instance: Instance) {
     .await;
     assert_eq!(logs.count("the ledger lost commits"), 1);
     assert_eq!(metric(&f.service, LOSSES).await, 1.0);
+    acknowledge_losses(&f).await;
     flush(&f.redis).await;
     assert_states(&f).await;
     for_keys("other", 20, async |key| f.assert_replay(key).await).await;
@@ -134,7 +135,9 @@ cases! { without_redis:
 
 async fn without_redis(is_lossy: bool) {
     let (mut pg, mut settings) = primary().await;
-    (settings.strict, settings.store_timeout) = (true, 3 * SECOND);
+    (settings.strict, settings.store_timeout) = (Some(true), 3 * SECOND);
+    // `faults/data_loss/combined.rs` tests this with the refusal.
+    settings.refuse_claims_after_data_loss = false;
     settings.ledger.timeout = 5 * SECOND;
     let mut f = start_on(settings.clone()).await;
     let idle = f.serve(settings).await;
@@ -177,6 +180,9 @@ async fn stale_cache_revives_nothing() {
     pg.fail_over_to(standby).await;
 
     assert_eq!(f.retry(claim("erased", "b")).await.replay().response, None);
+    let settled = "SELECT FROM claimlock.timeline WHERE timeline_id = 2 AND failover IS NULL";
+    wait_for_row(&pg.connect("postgres").await, settled).await;
+    acknowledge_losses(&f).await;
     f.call(claim("forgotten", "b")).await.expect_grant(FIRST);
     assert_eq!(metric(&f.service, LOSSES).await, 1.0);
 }
@@ -213,6 +219,7 @@ async fn swept_row_is_not_a_lost_row() {
     wait_for_row(&pg.connect("postgres").await, is_old).await;
     pg.fail_over_to(standby).await;
     f.call(claim("lost", "b")).await.uncertain();
+    acknowledge_losses(&f).await;
     f.call(claim("swept", "b")).await.expect_grant(FIRST);
 }
 
@@ -241,7 +248,9 @@ async fn sql_completion_outranks_lost_changes() {
 
 #[tokio::test]
 async fn missing_grant_refuses_only_lost_keys() {
-    let (mut pg, settings) = primary().await;
+    let (mut pg, mut settings) = primary().await;
+    // Otherwise the loss would stop all new keys.
+    settings.refuse_claims_after_data_loss = false;
     let functions = "FUNCTION claimlock.skip_versions, claimlock.recovery_state";
     let revoke = format!("REVOKE ALL ON {functions} FROM worker");
     execute(&pg.connect("postgres").await, &revoke).await;

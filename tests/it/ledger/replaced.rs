@@ -9,7 +9,15 @@ const CONFIRM: &str = "SELECT claimlock.restored()";
 
 fn strict(database: &Database) -> Config {
     Config {
-        strict: true,
+        strict: Some(true),
+        ..tolerant(database)
+    }
+}
+
+/// `faults/data_loss/record.rs` tests a replacement with the refusal.
+fn tolerant(database: &Database) -> Config {
+    Config {
+        refuse_claims_after_data_loss: false,
         ..on_ledger(&database.url())
     }
 }
@@ -92,14 +100,14 @@ async fn strict_needs_confirmation(has_ledger_id: bool, was_served: bool) {
 #[tokio::test]
 async fn confirmation_imports_without_strict() {
     let (old, new) = (Database::create().await, Database::create().await);
-    let f = start_on(on_ledger(&old.url())).await;
+    let f = start_on(tolerant(&old)).await;
     // The old ledger's versions must stay above those of the new one.
     for_keys("other", 10, async |key| f.charge(key).await).await;
     for key in ["paid", "forgotten", "erased"] {
         f.charge(key).await;
     }
     f.service.stop().await.unwrap();
-    let f = Fixture::on(f.stores, on_ledger(&new.url())).await;
+    let f = Fixture::on(f.stores, tolerant(&new)).await;
     let sql = new.connect().await;
     wait_for_row(&sql, IMPORTED).await;
     for (key, resolution) in [("forgotten", FORGET), ("erased", ERASE)] {
@@ -149,6 +157,7 @@ async fn stray_variable_is_refused_and_named() {
     let serve = async |url: &str, variables: &[(&str, &str)]| {
         let mut all = vec![("PGSERVICEFILE", services.path().display().to_string())];
         all.extend(variables.iter().map(|(k, v)| (*k, (*v).to_owned())));
+        all.push(("CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS", "false".into()));
         let flags = ["--ledger-url", url, "--no-migrate", "--store-timeout=10s"];
         Program::serve_with(&all, &f.redis.url(), &flags).await
     };

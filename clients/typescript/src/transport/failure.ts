@@ -143,7 +143,7 @@ function statusError(
   const kind = kindOf(code, details.reason);
   const unmentioned = (details.fields ?? []).filter(({ field }) => !message.includes(field));
   const named = unmentioned.map(({ field, description }) => `${field}: ${description}`);
-  const hint = details.reason === DATA_LOSS_UNACKNOWLEDGED ? undefined : HINTS[kind];
+  const hint = [DATA_LOSS_UNACKNOWLEDGED, "STORE_MAY_EVICT"].includes(details.reason) ? undefined : HINTS[kind];
   const parts = [message, ...named, hint ?? ""];
   // Proxies also return RESOURCE_EXHAUSTED. Only the server's own reason guarantees no effect.
   const isUnsure = kind === "QUOTA" && details.reason !== "QUOTA_EXCEEDED";

@@ -41,7 +41,7 @@ pub(super) fn add(
     }
     let configuration = format!(
         r#"# The same on every instance. docs/configuration.md has all settings.
-strict = true  # refuse unsafe settings instead of warning
+strict = true  # refuse all unsafe settings
 grpc-addr = "{any}:{port}"
 http-addr = "{any}:{http_port}"  # health and metrics, without TLS or authentication
 drain-delay = "10s"  # keep serving after SIGTERM until a load balancer has noticed

@@ -10,6 +10,9 @@ const URLS: [(&str, &str); 4] = [
     ("ledger-url", "host=h password = *** user=u"),
 ];
 
+/// A password without its store is refused.
+const STORES: &str = "--redis-url=redis://localhost --ledger-url=postgres://localhost/claims";
+
 fn reveal(text: &str) -> String {
     text.replace("***", SECRET)
 }
@@ -25,7 +28,7 @@ fn redacted_from_every_source() {
             output.assert_setting(name, url, source);
         }
         for name in ["redis-password", "ledger-password"] {
-            let output = home.set(source, name, SECRET);
+            let output = home.set_with(STORES, source, name, SECRET);
             assert!(output.comment(name).ends_with(source), "{output:?}");
         }
     }
@@ -50,7 +53,8 @@ fn read_from_a_file() {
         let setting = format!("{name}-file");
         for (source, newline) in SOURCES.into_iter().zip(["", "\n", "\r\n"]) {
             let file = home.write("secret", &(reveal(value) + newline));
-            let output = home.set(source, &setting, &file);
+            let stores = if value == "***" { STORES } else { "" };
+            let output = home.set_with(stores, source, &setting, &file);
             output.assert_setting(&setting, &file, source);
             let printed = if value == "***" { &setting } else { value };
             assert_contains(output.comment(name), &[printed]);

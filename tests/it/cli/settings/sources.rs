@@ -30,6 +30,8 @@ fn every_setting_from_every_source() {
         ("redis-url", "redis://localhost:6379/1"),
         ("ledger-url", LEDGER_URL),
         ("data-dir", "/var/lib/claimlock"),
+        ("refuse-claims-after-possible-data-loss", "false"),
+        ("strict", "true"),
     ];
     let settings = SETTINGS.iter().map(|&(name, _, value)| (name, value));
     // Strict mode rejects some combinations of the others.
@@ -95,13 +97,13 @@ fn invalid_file() {
 fn empty_variable_is_unset() {
     let home = Home::new();
     home.write("c.toml", "token-retention = '2m'");
-    let names = SETTINGS.iter().map(|s| s.0).filter(|n| *n != "strict");
+    let names = SETTINGS.iter().map(|s| s.0);
     let names = names.chain(WITHOUT_DEFAULT.split(' ')).chain(["config"]);
     let empty: Vec<_> = names.map(|name| (name, "")).collect();
-    let output = home.config_with("--config c.toml", &empty);
+    let output = home.config_with("--strict=false --config c.toml", &empty);
     output.assert_setting("token-retention", "2m", "file");
     output.assert_setting("grpc-addr", "127.0.0.1:7420", "default");
-    let output = home.config_with("", &empty);
+    let output = home.config_with("--strict=false", &empty);
     output.assert_setting("token-retention", "10m", "default");
 }
 
@@ -112,7 +114,7 @@ fn empty_value_is_rejected() {
         output.assert_rejected(&[name, "empty"]);
     };
     // An empty variable must not disable a protection.
-    for name in PROTECTIONS.split(' ').chain(["strict"]) {
+    for name in PROTECTIONS.split(' ') {
         check("environment", name);
     }
     for name in "redis-url data-dir ledger-password token-retention".split(' ') {
@@ -172,8 +174,8 @@ fn printed_config_round_trips() {
         format!("--redis-url=redis://user:{SECRET}@localhost"),
         format!("--redis-url-file={url_file}"),
     ] {
-        // Strict mode rejects an fsync policy for the embedded store together with a Redis URL.
-        let settings = SETTINGS.iter().filter(|(name, ..)| *name != "strict");
+        home.assert_round_trip(&home.config(&format!("--strict {url}")));
+        let settings = SETTINGS.iter();
         let mut command = home.command("config");
         command.args(settings.map(|(name, _, value)| format!("--{name}={value}")));
         command.args([&url, "--data-dir=a \"quoted\" \\ # directory"]);
@@ -182,9 +184,20 @@ fn printed_config_round_trips() {
 }
 
 #[test]
+fn printed_config_pins_no_second_refusal() {
+    let home = Home::new();
+    home.write("c.toml", &home.config("").stdout);
+    let off = "--config c.toml --refuse-claims-after-data-loss=false";
+    assert_eq!(home.config(off).stderr, "");
+    let output = home.config(&format!("{off} --refuse-claims-after-possible-data-loss"));
+    assert_contains(&output.stderr, &["warning", "overrides"]);
+    home.assert_round_trip(&output);
+}
+
+#[test]
 fn unknown_variables_warn() {
     let variables = [
-        ("redis-pasword", SECRET),
+        ("own-password", SECRET),
         ("port", "tcp://10.0.0.1:7420"),
         ("port-7420-tcp-addr", "10.0.0.1"),
         ("service-host", "10.0.0.1"),
@@ -192,7 +205,7 @@ fn unknown_variables_warn() {
     let output = Home::new().config_with("", &variables);
     let lines: Vec<_> = output.stderr.lines().collect();
     assert_eq!((output.code, lines.len()), (0, 2), "{output:?}");
-    assert_contains(lines[0], &["warning", "CLAIMLOCK_REDIS_PASWORD"]);
+    assert_contains(lines[0], &["warning", "CLAIMLOCK_OWN_PASSWORD"]);
     let names = "CLAIMLOCK_PORT, CLAIMLOCK_PORT_7420_TCP_ADDR, CLAIMLOCK_SERVICE_HOST";
     assert_contains(lines[1], &[names, "ubernetes"]);
 }
@@ -225,11 +238,11 @@ fn unsupported_exporters_warn() {
 async fn serve_warns_in_the_log_format() {
     let port = ClosedPort::reserve();
     let url = format!("redis://{}", port.address);
-    let variables = [("CLAIMLOCK_GRPC_ADR", SECRET.to_owned())];
+    let variables = [("CLAIMLOCK_OWN_TOKEN", SECRET.to_owned())];
     let server = Program::serve_with(&variables, &url, &["--log-format=json"]).await;
     let log = server.log();
     let event: serde_json::Value = serde_json::from_str(log.lines().next().unwrap()).unwrap();
     assert_eq!(event["level"], "WARN");
-    assert_eq!(event["about"], "CLAIMLOCK_GRPC_ADR");
+    assert_eq!(event["about"], "CLAIMLOCK_OWN_TOKEN");
     assert!(!log.contains(SECRET), "{log}");
 }
