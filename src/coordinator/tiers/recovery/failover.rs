@@ -218,7 +218,7 @@ impl Tiers {
         let has_survived = match timeline.cache_marker {
             _ if !self.store.seems_up() => return false,
             _ if !self.ledger.is_cached() => Ok(false),
-            Some(marker) => self.store.knows_ledger(marker, limit).await,
+            Some(marker) => self.inspect_cache(marker, limit).await,
             None => Ok(true),
         };
         match has_survived {

@@ -5,7 +5,8 @@
 //!
 //! - The *base*, which also names a key. It is random at first and after Redis has lost that key,
 //!   and an instance raises it after each outage of Redis. So a standby with that base, or a later
-//!   one, has every commit that the instance could not cache.
+//!   one, has every commit that the instance could not cache. As soon as Redis is back, the instance
+//!   creates the key of the next base. That *outdates* the current one, for instances that start later too.
 //! - A digest of the Redis processes, which shows a restart. An instance that cannot use Redis
 //!   clears it, and one that can restores it. That tells the others of the outage, and the standby
 //!   too if no instance survives.
@@ -30,19 +31,23 @@ fn base_of(marker: i64) -> i64 {
     marker & !PROCESS_BITS
 }
 
+fn next_base(marker: i64) -> i64 {
+    base_of(marker).wrapping_add(BASE_STEP)
+}
+
 /// What this instance knows of the outages of Redis, both its own and other instances'.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::coordinator::tiers) struct Outages {
-    /// How often it has read a cleared digest.
-    cleared_digests: u64,
+    /// How often it has read a cleared digest, or an outdated base after a failover.
+    reported: u64,
     /// The latest value of [`Tiers::outage_count`], and when it was first seen.
     latest: Option<(u64, Instant)>,
     /// The count before it last raised the base.
     ended_count: u64,
     /// The base that it wrote then.
     base: i64,
-    /// Whether it has seen Redis with a key for a marker's base, which 0.5.0 did not write.
-    has_base_key: bool,
+    /// Whether it has brought the marker up to date since it started.
+    has_kept_marker: bool,
 }
 
 impl Outages {
@@ -68,7 +73,7 @@ impl Tiers {
 
     /// Rises with every sign of an outage.
     pub(super) fn outage_count(&self) -> u64 {
-        self.store.failed_checks() + self.outages().cleared_digests
+        self.store.failed_checks() + self.outages().reported
     }
 
     /// Counts another instance's outage. That instance may fail together with the primary.
@@ -76,8 +81,17 @@ impl Tiers {
         let is_cleared = marker.is_some_and(|marker| marker == base_of(marker));
         // If Redis does not reveal its processes, the digest is always 0.
         if is_cleared && self.store.process_digest() != 0 {
-            self.outages().cleared_digests += 1;
+            self.outages().reported += 1;
         }
+    }
+
+    /// Whether Redis still has the data that it had when a promoted standby's marker was written. Also
+    /// counts an outage since then, whose witnesses may all have been restarted.
+    pub(super) async fn inspect_cache(&self, marker: i64, limit: Instant) -> Result<bool, Failure> {
+        if self.store.knows_ledger(next_base(marker), limit).await? {
+            self.outages().reported += 1;
+        }
+        self.store.knows_ledger(marker, limit).await
     }
 
     /// Whether a ledger with this marker may lack commits from an outage. `count` is a value of
@@ -100,12 +114,16 @@ impl Tiers {
         stored: Option<i64>,
     ) -> Result<(), Failure> {
         let limit = self.step_deadline();
+        // Again, because Redis may have been unknown when this instance read the marker.
+        self.observe_marker(stored);
         // Read first, so that an outage that begins from here on still counts.
         let count = self.outage_count();
         if !recovery.state().is_scanned() || !self.store.seems_up() {
             // Commits from now on are missing from the cache.
             let base = stored.map(base_of);
-            if base != stored && self.outages().has_base_key {
+            // The comparison at startup is no outage.
+            let is_outage = !self.store.seems_up() || self.outages().has_kept_marker;
+            if base != stored && is_outage {
                 recovery.ledger.settle_timeline(base, limit).await?;
             }
             return Ok(());
@@ -114,8 +132,15 @@ impl Tiers {
             Some(base) if self.store.knows_ledger(base, limit).await? => Some(base),
             _ => None,
         };
-        let has_ended = self.outages().have_ended(count);
-        let ends_outage = has_ended && self.may_predate_outage(stored, count);
+        let is_outdated = match known {
+            Some(base) if self.may_predate_outage(stored, count) => {
+                self.store.remember_ledger(next_base(base), limit).await?;
+                true
+            }
+            Some(base) => self.store.knows_ledger(next_base(base), limit).await?,
+            None => self.may_predate_outage(stored, count),
+        };
+        let ends_outage = self.outages().have_ended(count) && is_outdated;
         let base = match known {
             Some(base) if !ends_outage => base,
             _ => self.new_base(known, limit).await?,
@@ -125,7 +150,7 @@ impl Tiers {
         if stored != Some(marker) {
             recovery.ledger.settle_timeline(Some(marker), limit).await?;
         }
-        self.outages().has_base_key = true;
+        self.outages().has_kept_marker = true;
         if ends_outage {
             let mut outages = self.outages();
             (outages.ended_count, outages.base) = (count, base);

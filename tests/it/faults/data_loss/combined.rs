@@ -140,12 +140,10 @@ async fn zone_failure(event: Event, standbys: &str, end: End) {
     if end == End::RedisReturns {
         redis.restart().await;
         server.wait_for_log("failover is settled").await;
-        // Redis has restarted, so finding no lost commit proves nothing.
+        // Redis has restarted, so there is a possible loss, in addition to any that is proven.
         let is_proven = event == Event::Lagging;
-        assert_eq!(
-            listed(&server, "store").await,
-            [if is_proven { "ledger" } else { "both" }]
-        );
+        let expected = vec!["ledger"; 1 + usize::from(is_proven)];
+        assert_eq!(listed(&server, "store").await, expected);
     }
     let losses = listed(&server, "id").await;
     assert!(end != End::NeverRefused || losses.is_empty());
@@ -210,7 +208,14 @@ async fn both_stores_fail(cache: Cache, waits: bool, expected: &[&str]) {
             redis.restart().await;
             let is_new =
                 format!("cache_marker <> {marker} AND mod(cache_marker, 1::bigint << 32) <> 0");
-            wait_for_row(&sql, &format!("{select} WHERE {is_new}")).await;
+            let next_base = format!(
+                "SELECT ((cache_marker >> 32) + 1) << 32 FROM claimlock.timeline WHERE {is_new}"
+            );
+            eventually("the end of the outage", async || {
+                let base: i64 = sql.query_opt(&next_base, &[]).await.unwrap()?.get(0);
+                (redis.list(&format!("KEYS cl:m:{base}")).await.is_empty()).then_some(())
+            })
+            .await;
         }
     }
     let mut standby = pg.standby().await;

@@ -28,6 +28,12 @@ pub(crate) enum Step {
     Pay,
     /// Both can use it again.
     Reconnect,
+    /// Both are stopped gracefully, Redis returns, and they are replaced.
+    RestartOnReturn,
+    /// One of their successors records the end of the outage.
+    OutageIsRecorded,
+    /// Both are stopped gracefully and replaced.
+    RollingRestart,
     /// The standby receives everything so far, and nothing later.
     Replicate,
     /// The standby is promoted, and the payer is gone.
@@ -56,7 +62,12 @@ cases! { schedule:
     lagging_and_settled_elsewhere(&[Replicate, Outage, Reconnect, FailoverSettledElsewhere], Loss::Reported),
     payer_still_cut_off(&[Outage, SurvivorReconnects, Replicate, Pay, Failover], Loss::Reported),
     still_cut_off(&[Replicate, Outage, FailoverSettledElsewhere], Loss::Reported),
-    control(&[Replicate, Outage, Reconnect, FailoverWithoutSurvivor], Loss::Unreported),
+    rolling_restart(&[RollingRestart, Replicate, Failover], Loss::None),
+    restarted_after_outage(&[Outage, RestartOnReturn, OutageIsRecorded, Replicate, Failover], Loss::None),
+    lagging_and_restarted(&[Replicate, Outage, Reconnect, RollingRestart, Failover], Loss::Reported),
+    lagging_and_restarted_at_once(&[Replicate, Outage, RestartOnReturn, FailoverWithoutSurvivor], Loss::Reported),
+    lagging_without_survivor(&[Replicate, Outage, Reconnect, FailoverWithoutSurvivor], Loss::Reported),
+    control(&[Replicate, Outage, FailoverWithoutSurvivor], Loss::Unreported),
 }
 
 async fn schedule(steps: &[Step], loss: Loss) {
@@ -78,8 +89,12 @@ pub(crate) async fn run_beside(binary: &str, steps: &[Step], loss: Loss) {
     let serve = async |binary, redis_url: &str| {
         let stores = ["--redis-url", redis_url, "--ledger-url", &url];
         let timeouts = ["--store-timeout=10s", "--ledger-timeout=20s"];
-        let refusal = ["--refuse-claims-after-possible-data-loss"];
-        Program::serve_binary(binary, &[&stores[..], &timeouts, &refusal].concat()).await
+        let refusal = (binary != FILE).then_some("--refuse-claims-after-possible-data-loss");
+        Program::serve_binary(
+            binary,
+            &[&stores[..], &timeouts, refusal.as_slice()].concat(),
+        )
+        .await
     };
     let mut survivor = serve(FILE, &proxies[0]).await;
     let mut payer = Some(serve(binary, &proxies[1]).await);
@@ -125,6 +140,25 @@ pub(crate) async fn run_beside(binary: &str, steps: &[Step], loss: Loss) {
                 cut(false);
                 wait_for_reconnection(current).await;
             }
+            OutageIsRecorded => {
+                let has_logged = || current.iter().any(|it| it.log().contains(RECONNECTED));
+                eventually(RECONNECTED, async || has_logged().then_some(())).await;
+                wait_for_reconnection(&[]).await;
+            }
+            RestartOnReturn | RollingRestart => {
+                survivor.terminate().await;
+                payer.take().unwrap().terminate().await;
+                cut(false);
+                survivor = serve(FILE, &proxies[0]).await;
+                payer = Some(serve(binary, &proxies[1]).await);
+                survivor.wait_until_ready().await;
+                wait_for_marker(
+                    &pg,
+                    &redis,
+                    "nullif(cache_marker, cache_marker >> 32 << 32)",
+                )
+                .await;
+            }
             Replicate => standby.insert(pg.standby().await).stop(),
             Failover | FailoverSettledElsewhere | FailoverWithoutSurvivor => {
                 payer = None;
@@ -150,7 +184,7 @@ pub(crate) async fn run_beside(binary: &str, steps: &[Step], loss: Loss) {
 
     let client = survivor.coordination().await;
     if loss == Loss::Reported {
-        survivor.wait_for_log("Both may have lost").await;
+        survivor.wait_for_log("a data loss is unacknowledged").await;
         assert_eq!(listed(&survivor, "store").await, ["ledger"]);
         return assert_refuses(&survivor, &paid).await;
     }
