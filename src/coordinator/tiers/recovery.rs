@@ -23,8 +23,8 @@ use claimlock_domain::page::Position;
 use claimlock_domain::record::{Record, RecordState};
 use futures_util::{TryStreamExt as _, stream};
 use state::State;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
 
@@ -38,7 +38,7 @@ pub(super) struct Recovery {
     ledger: Ledger,
     state: watch::Sender<State>,
     /// `None` until it has been read.
-    timeline: Mutex<Option<Timeline>>,
+    timeline: watch::Sender<Option<Timeline>>,
     /// The newest row that this instance saw in earlier incarnations. It reveals a loss without Redis.
     last_write: Option<Commit>,
     last_write_checked: OnceCell<()>,
@@ -174,7 +174,7 @@ impl Tiers {
             last_write_checked: OnceCell::new(),
             state: watch::Sender::new(state),
             recovered_claims: AtomicU64::new(0),
-            timeline: Mutex::default(),
+            timeline: watch::Sender::new(None),
         });
         let is_startup = self.recovery.send_replace(Some(recovery.clone())).is_none();
         if !identity.is_standby {

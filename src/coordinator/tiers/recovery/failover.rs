@@ -8,7 +8,7 @@
 //! The comparison proves nothing if Redis lacks the last writes too. `marker.rs` detects that, and
 //! it is reported as a *possible loss*.
 
-use super::{Recovery, Tiers};
+use super::{Recovery, Tiers, unavailable};
 use crate::coordinator::loss_records::sync_data_losses;
 use crate::ledger::{HEALTH_CHECK_INTERVAL, Timeline};
 use claimlock_domain::claim::ClaimState;
@@ -43,10 +43,10 @@ impl Tiers {
         is_compared: bool,
         limit: Instant,
     ) -> Result<(), Failure> {
-        let known = *recovery.timeline.lock().expect("mutex poisoned");
+        let known = *recovery.timeline.borrow();
         let timeline = match known {
             Some(timeline) => timeline,
-            None => (self.read_timeline(recovery, limit).await?).unwrap_or_default(),
+            None => self.wait_for_timeline(recovery, limit).await?,
         };
         let Some(failover) = self.risky_failover(timeline) else {
             return Ok(());
@@ -85,7 +85,7 @@ impl Tiers {
     async fn settle(&self, recovery: &Recovery) -> Result<bool, Failure> {
         let deadline = || self.step_deadline();
         let is_scanned = recovery.state().is_scanned();
-        let Some(timeline) = self.read_timeline(recovery, deadline()).await? else {
+        let Some(timeline) = self.read_timeline(recovery).await? else {
             return Ok(true);
         };
         let reported = self.store.losses.borrow().open_ids(FAILOVER);
@@ -167,13 +167,23 @@ impl Tiers {
         }
     }
 
-    async fn read_timeline(
+    /// Leaves the first read to [`Tiers::follow_timeline`]. It takes four round trips, so a request to a
+    /// distant ledger would time out and cost a connection each time.
+    async fn wait_for_timeline(
         &self,
         recovery: &Recovery,
         limit: Instant,
-    ) -> Result<Option<Timeline>, Failure> {
-        let timeline = recovery.ledger.timeline(limit).await?;
-        let known = *recovery.timeline.lock().expect("mutex poisoned");
+    ) -> Result<Timeline, Failure> {
+        self.ledger.pass_gate(limit).await?;
+        let mut timelines = recovery.timeline.subscribe();
+        let read = tokio::time::timeout_at(limit.into(), timelines.wait_for(Option::is_some)).await;
+        let timeline = read.ok().and_then(|read| *read.ok()?);
+        timeline.ok_or_else(|| unavailable("timed out checking for a failover"))
+    }
+
+    async fn read_timeline(&self, recovery: &Recovery) -> Result<Option<Timeline>, Failure> {
+        let timeline = recovery.ledger.timeline(self.step_deadline()).await?;
+        let known = *recovery.timeline.borrow();
         let (current, is_guarded) = (
             timeline.unwrap_or_default(),
             self.ledger.standbys().is_some(),
@@ -181,13 +191,13 @@ impl Tiers {
         // The instance that settled a failover may have recorded a loss.
         if is_guarded && timeline.is_some() && known.map(|it| it.failover) != Some(current.failover)
         {
-            sync_data_losses(&self.store, Some(&self.ledger), None, limit).await?;
+            sync_data_losses(&self.store, Some(&self.ledger), None, self.step_deadline()).await?;
         }
         if let Some(timeline) = timeline {
             self.observe_marker(timeline.cache_marker);
             self.check_settled_failover(recovery.identity.incarnation, timeline);
         }
-        *recovery.timeline.lock().expect("mutex poisoned") = Some(current);
+        recovery.timeline.send_replace(Some(current));
         if is_guarded && known.is_none() && timeline.is_none() {
             tracing::warn!(
                 "a ledger failover cannot be detected without redis; run claimlock migrate"
