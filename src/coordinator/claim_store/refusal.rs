@@ -147,8 +147,10 @@ impl ClaimStore {
     }
 
     fn failure(&self, kind: CauseKind) -> Failure {
+        // The check of a new ledger waits for Redis.
+        let tiers = (self.tiers()).filter(|it| it.store.seems_up() || !it.ledger.seems_up());
         Failure::StoreUnavailable {
-            tier: self.tiers().map_or(Tier::Redis, |_| Tier::Ledger),
+            tier: tiers.map_or(Tier::Redis, |_| Tier::Ledger),
             retry_after: RETRY_AFTER,
             cause: Cause::of_kind(kind, "cannot rule out a data loss"),
         }
