@@ -11,7 +11,7 @@ from conftest import HOSTS, redis_server
 CONFIG, REDIS_URL = "deployment/server/claimlock.toml", "deployment/server/redis-url"
 DATABASE_1 = f"sed -i 's#$#/1#' {REDIS_URL}"
 PORT_6380 = f"sed -i 's/stores.test.*/stores.test:6380/' {REDIS_URL}"
-NO_LEDGER = f"sed -i '/^ledger-url/d; /^refuse-claims/d' {CONFIG}"
+NO_LEDGER = f"sed -i '/^ledger-url/d' {CONFIG}"
 NEW_LEDGER = f"""psql $ADMIN_URL -c 'DROP DATABASE IF EXISTS other' -c 'CREATE DATABASE other OWNER ledger'
     cp original/server/claimlock.toml {CONFIG}; sed -i s/dbname=ledger/dbname=other/ {CONFIG}"""
 COPIED_LEDGER = NEW_LEDGER + "; pg_dump ${ADMIN_URL%/*}/ledger | psql -q ${ADMIN_URL%/*}/other"

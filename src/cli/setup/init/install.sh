@@ -200,6 +200,8 @@ check_files() {
     else
         # After a password has changed, an instance may be serving on connections that it could not open again.
         known=$(echo "$known" | grep -vE "^FAIL  (store|topology|ledger|lock quorum):") || true
+        # Acknowledging a loss needs a running instance, so only an upgrade of one waits for that.
+        if [ -z "$package" ] || ! is_serving; then found=$(echo "$found" | grep -v "^FAIL  data loss:") || true; fi
     fi
     if [ -n "$found" ] && echo "$found" | grep -qvxF "$known"; then
         grep -A1 "^FAIL" "$work/doctor.log" | sed -E "/^--/d; /^FAIL  (service|health):/,+1d" >&2
