@@ -26,6 +26,7 @@ mod redis_outages;
 mod redis_rollback;
 mod refused_writes;
 mod replaced;
+mod routine;
 mod shared_redis;
 mod sql_functions;
 mod standby;

@@ -10,6 +10,7 @@ use crate::support::shell::Shell;
 
 pub const FLAGS: &[&str] = &[
     "--refuse-claims-after-data-loss",
+    "--refuse-claims-after-possible-data-loss=false",
     "--ledger-standbys=asynchronous",
 ];
 

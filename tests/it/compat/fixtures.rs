@@ -80,6 +80,11 @@ async fn read_everything(version: Release) {
         restored.restore_keys(|key| !key.contains(QUEUED)).await;
         restored.adopt_markers().await;
         let server = restored.stores.serve(FILE).await;
+        if [V4, V5, V7].contains(&version) {
+            // The upgrade step for the snapshot's open loss.
+            let acknowledge = format!("data-loss acknowledge {LOSS_ID} --reason r");
+            Shell::new(server.grpc).exits(0, &acknowledge).await;
+        }
         read(&server, &variant.groups(), &restored.snapshot.saved).await;
 
         // A queue position lasts 3 s without a heartbeat, which the server's start could outlast.

@@ -61,6 +61,7 @@ async fn later_work_is_not_repeated() {
         flush(&f.redis).await;
     }
     f.complete_done("in flight").await;
+    acknowledge_losses(&f).await;
     f.call(claim("forgotten", "b")).await.expect_grant(FIRST);
 
     // New cache entries are trusted again.
@@ -72,6 +73,7 @@ async fn later_work_is_not_repeated() {
 async fn same_backup_restored_twice() {
     let backup = Database::create().await;
     let f = start_on(on_ledger(&restore(&backup).await.url())).await;
+    acknowledge_losses(&f).await;
     f.charge("k").await;
 
     let second = restore(&backup).await;

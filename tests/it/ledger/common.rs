@@ -125,7 +125,7 @@ pub async fn flush(redis: &RedisServer) {
 pub async fn acknowledge_losses(f: &Fixture) {
     let shell = crate::support::shell::Shell::new(f.service.grpc);
     let losses = eventually("a recorded loss", async || {
-        Some(shell.exits(0, "data-loss ls").await.stdout).filter(|it| !it.is_empty())
+        Some(shell.run("data-loss ls", &[]).await.stdout).filter(|it| !it.is_empty())
     });
     for (id, _) in losses.await.lines().filter_map(|line| line.split_once(' ')) {
         let line = format!("data-loss acknowledge {id} --reason checked");

@@ -102,8 +102,10 @@ async fn work_done_with_ledger_disabled_is_kept() {
         .await
         .claimed();
 
-    let f = restart(f, patient()).await;
-    flush(&f.redis).await;
+    f.service.stop().await.unwrap();
+    let cached = crate::support::redis::claim_redis_key("k");
+    f.stores.redis.run(&format!("DEL {cached}")).await;
+    let f = Fixture::on(f.stores, patient()).await;
     f.charge("k").await;
     restart(f, settings).await.assert_replay("k").await;
 }

@@ -94,6 +94,7 @@ async fn running_server_waits_for_a_missing_migration() {
     .await;
 
     schema(&database.url()).migrate().await.unwrap();
+    acknowledge_losses(&f).await;
     f.retry(claim("k", "a")).await.claimed();
 }
 

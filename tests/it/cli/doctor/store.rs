@@ -221,7 +221,7 @@ async fn settings() {
     command.env_remove("CLAIMLOCK_ENDPOINT");
     command.env("CLAIMLOCK_REDIS_ULR", "x");
     let report = Report::new(run(command).await);
-    report.has_only("warn settings", "CLAIMLOCK_REDIS_ULR", "");
+    report.has_only("fail settings", "CLAIMLOCK_REDIS_ULR", "");
     report.has("ok store", "", "");
     sh.exits(2, "doctor --redis-url ftp://x").await;
 }

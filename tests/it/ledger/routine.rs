@@ -1,0 +1,90 @@
+//! With the default settings, no routine event needs an operator.
+
+use super::common::*;
+use crate::support::failures::error_details;
+use crate::support::shell::Shell;
+
+#[derive(Clone, Copy)]
+enum Step {
+    /// Replaces the instance with one that has these flags and the ledger.
+    Deploy(&'static [&'static str]),
+    DeployWithoutLedger,
+    Stop,
+    RestartPostgres,
+    RestartRedis,
+    FlushRedis,
+    Switchover,
+    /// The next instance gets another, empty ledger.
+    ReplaceLedger,
+    KillRedis,
+}
+use Step::*;
+
+const DEFAULT: Step = Deploy(&[]);
+/// The default of 0.7.0, with which an instance leaves the marker alone after it has started.
+const TOLERANT: Step = Deploy(&["--refuse-claims-after-data-loss=false"]);
+
+cases! { schedule:
+    postgres_restart(&[DEFAULT, RestartPostgres], false),
+    redis_restart(&[DEFAULT, RestartRedis], false),
+    redis_flush(&[DEFAULT, FlushRedis], false),
+    switchovers(&[DEFAULT, Switchover, Switchover], false),
+    switchover_while_stopped(&[DEFAULT, Stop, Switchover, DEFAULT], false),
+    added_ledger(&[DeployWithoutLedger, DEFAULT, Switchover], false),
+    upgrade(&[TOLERANT, RestartRedis, Switchover, DEFAULT, Switchover], false),
+    upgrade_with_unsettled_failover(&[TOLERANT, Stop, Switchover, DEFAULT], false),
+    empty_ledger(&[DEFAULT, Stop, ReplaceLedger, DEFAULT], true),
+    failover_without_redis(&[DEFAULT, Stop, KillRedis, Switchover, DEFAULT], true),
+    opted_out(&[DEFAULT, Stop, KillRedis, Switchover, TOLERANT], false),
+}
+
+async fn schedule(steps: &[Step], refuses: bool) {
+    let (mut redis, mut pg) = (RedisServer::durable().await, Postgres::start().await);
+    let (mut server, mut url) = (None::<Program>, pg.url("postgres"));
+    let patient = ["--store-timeout=4s", "--ledger-timeout=20s"];
+    let (mut has_ledger, mut is_broken) = (false, false);
+    for (number, &step) in steps.iter().enumerate() {
+        if let (Deploy(_) | Stop, Some(server)) = (step, &mut server) {
+            server.terminate().await;
+        }
+        match step {
+            Deploy(flags) => {
+                let flags = [flags, &patient, &["--ledger-url", &url]].concat();
+                server = Some(Program::ready(&redis.url(), &flags).await);
+                has_ledger = true;
+            }
+            DeployWithoutLedger => server = Some(Program::ready(&redis.url(), &patient).await),
+            Stop => server = None,
+            RestartPostgres => pg.restart().await,
+            RestartRedis => redis.restart().await,
+            FlushRedis => flush(&redis).await,
+            Switchover => pg.fail_over_to(pg.standby().await).await,
+            ReplaceLedger => (url, is_broken) = (pg.new_url().await, true),
+            KillRedis => {
+                redis.kill();
+                is_broken = true;
+            }
+        }
+        if let (Some(server), false) = (&server, is_broken) {
+            let (client, key) = (server.coordination().await, number.to_string());
+            client.retry(claim(&key, "a")).await.claimed();
+            client.retry(complete(&key, "a", b"done")).await;
+            client.assert_replay("0").await;
+            if has_ledger {
+                let settled = "SELECT FROM claimlock.timeline WHERE failover IS NULL AND cache_marker IS NOT NULL";
+                wait_for_row(&pg.connect("postgres").await, settled).await;
+            }
+        }
+    }
+
+    let server = server.unwrap();
+    let result = claim("last", "a").send(server.coordination().await).await;
+    let reason = result.err().map(|status| error_details(&status).reason);
+    assert_eq!(
+        reason.as_deref(),
+        refuses.then_some("DATA_LOSS_UNACKNOWLEDGED")
+    );
+    let doctor = format!("doctor --redis-url {} --ledger-url {url}", redis.url());
+    let report = Shell::new(server.grpc).run(&doctor, &[]).await.stdout;
+    assert_eq!(report.contains("FAIL  data loss:"), refuses, "{report}");
+}
