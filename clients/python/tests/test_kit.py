@@ -80,6 +80,18 @@ def test_server_pause_and_resume(name: str) -> None:
         assert time.monotonic() - began > 0.5
 
 
+def test_server_tolerates_a_data_loss(name: str) -> None:
+    flags = ["--record-data-loss=flush"]
+    with start_claimlock(flags=flags) as service, Claimlock(service.endpoint, call_timeout=20) as client:
+        assert isinstance(client.begin(Request(name)), outcome.Claimed)
+    with (
+        start_claimlock(flags=flags, environ={"CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS": "true"}) as service,
+        Claimlock(service.endpoint, call_timeout=20) as client,
+        pytest.raises(CallFailed, match="data loss"),
+    ):
+        client.begin(Request(name))
+
+
 def test_server_ignores_environment(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("CLAIMLOCK_REDIS_URL", "not a URL")
     with (
