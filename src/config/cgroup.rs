@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// Version 1 reports the absence of a limit as a number near `i64::MAX`.
 const UNLIMITED: u64 = 1 << 62;
 
-/// The lowest limit, in bytes, of this process's control group and its visible ancestors.
+/// The lowest limit, in bytes, of this process's control group and its ancestors.
 pub(super) fn memory_limit() -> Option<u64> {
     lowest_limit(read_file)
 }
@@ -20,18 +20,24 @@ fn read_file(path: &Path) -> Option<String> {
 }
 
 fn lowest_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let files = files(&read, "memory.limit_in_bytes", "memory.max")?;
-    let limits = files
-        .iter()
-        .filter_map(|file| read(file)?.trim().parse().ok());
+    let limits = files(&read, "memory.limit_in_bytes", "memory.max")?;
+    let limits = limits.iter().filter_map(|file| {
+        // Version 1 also reports the ancestors that are not mounted, such as an ECS task.
+        let statistics = read(&file.with_file_name("memory.stat")).unwrap_or_default();
+        let inherited = field(&statistics, "hierarchical_memory_limit");
+        inherited.or_else(|| read(file)?.trim().parse().ok())
+    });
     limits.filter(|limit| *limit < UNLIMITED).min()
 }
 
 fn nearest_oom_kills(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let files = files(&read, "memory.oom_control", "memory.events")?;
-    let events = files.iter().find_map(|file| read(file))?;
-    let mut lines = events.lines();
-    lines.find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+    field(&files.iter().find_map(|file| read(file))?, "oom_kill")
+}
+
+fn field(text: &str, name: &str) -> Option<u64> {
+    let mut lines = text.lines();
+    lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 /// The paths of a file of the memory controller, by its names in versions 1 and 2: in this
@@ -131,6 +137,7 @@ mod tests {
                 Some(3),
             ),
             ("4:memory:/", "/ /unlimited rw - cgroup", None, None),
+            ("4:memory:/t/a", "/t/a /ecs ro - cgroup", Some(200), None),
             ("0::/pod", "/ /v2 rw - tmpfs", None, None),
         ] {
             let mounts = format!("40 36 0:36 {mount} none rw\n");
@@ -147,6 +154,9 @@ mod tests {
                     "/v1/app/memory.limit_in_bytes" => "300\n",
                     "/v1/app/memory.oom_control" => "oom_kill_disable 0\noom_kill 3\n",
                     "/unlimited/memory.limit_in_bytes" => "9223372036854771712\n",
+                    "/unlimited/memory.stat" => "hierarchical_memory_limit 9223372036854771712\n",
+                    "/ecs/memory.limit_in_bytes" => "9223372036854771712\n",
+                    "/ecs/memory.stat" => "rss 7\nhierarchical_memory_limit 200\n",
                     _ => return None,
                 }))
             };
