@@ -169,18 +169,17 @@ const DATA_DIR: Setting = Setting::new("data-dir", "PATH", "Data directory of th
 pub(super) const EMBEDDED_FSYNC: Setting = Setting::new(
     "embedded-fsync",
     "POLICY",
-    "Fsync policy of the embedded store. `everysec` can lose 2s of writes if the machine \
-     crashes, or if the store is killed on a slow disk. `always` is slower and loses no \
-     acknowledged write",
+    "Fsync policy of the embedded store. `always` loses no acknowledged write. `everysec` is \
+     faster, but can lose 2s of writes if the machine crashes, or if the store is killed on a \
+     slow disk",
 )
-.default("everysec");
+.default("always");
 
 const EMBEDDED_MAX_MEMORY: Setting = Setting::new(
     "embedded-max-memory",
     "SIZE",
     "Memory use at which the embedded store refuses new claims and locks; 0 means unlimited. The \
-     default is unlimited outside a container with a memory limit, and for data from a backup or \
-     from a version before 0.7.0",
+     default is unlimited outside a container with a memory limit",
 )
 .if_unset("derived from the container's memory limit")
 .range("4MiB", "1TiB");
@@ -231,7 +230,6 @@ impl fmt::Debug for RedisAccess {
     }
 }
 
-/// Reads the URL and adds the replication settings to it as query parameters.
 /// The fsync policy of the embedded store's append-only file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fsync {
@@ -259,6 +257,7 @@ pub(super) fn fsync(text: &str) -> Result<Fsync, String> {
     )
 }
 
+/// Reads the URL and adds the replication settings to it as query parameters.
 pub(super) fn redis_url(sources: &mut Sources) -> Result<Option<RedisUrl>, SettingsError> {
     const SENTINEL: &str = "requires a redis+sentinel:// redis-url";
     let mut url = sources.url(&URL, &URL_FILE, RedisUrl::parse)?;

@@ -28,7 +28,7 @@ const SETTINGS: [(&str, &str, &str); 43] = [
     ("redis-assume-noeviction", "false", "true"),
     ("redis-calls-at-once", "64", "1"),
     ("store-timeout", "1s", "10ms"),
-    ("embedded-fsync", "everysec", "always"),
+    ("embedded-fsync", "always", "everysec"),
     ("refuse-claims-after-data-loss", "true", "false"),
     ("ledger-connections", "16", "500"),
     ("ledger-timeout", "2s", "100ms"),
