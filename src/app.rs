@@ -12,7 +12,7 @@ use crate::coordinator::Coordinator;
 use crate::ledger::{Ledger, LedgerSettings, MigrateError, Migrated, Schema};
 use crate::metrics::{Metrics, TenantLimit};
 use crate::rpc::{self, GracefulShutdown, Health, Port, ServeSettings, Tls, TlsError};
-use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings, MemorySettings};
+use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings, Loss, MemorySettings};
 use crate::store::{BadUrl, ConnectOptions, LockStore, Quorum, Store, StoreSettings};
 use claimlock_common::postgres::connector::BadLedgerUrl;
 use claimlock_common::settings::{SettingsError, StepsDatabase};
@@ -237,8 +237,8 @@ pub async fn run(
     let Some(redis) = redis_options(&settings) else {
         let embedded = start_embedded(&settings).await?;
         let redis = embedded.redis_url().as_str().into();
-        let lost = embedded.has_lost_data();
-        let served = serve(&settings, redis, lost, listeners, shutdown, announce).await;
+        let loss = embedded.loss();
+        let served = serve(&settings, redis, loss, listeners, shutdown, announce).await;
         let end = match &served {
             Ok(end) => *end,
             // There is no shutdown deadline, so allow a full grace period.
@@ -249,7 +249,7 @@ pub async fn run(
             .await;
         return served.map(drop);
     };
-    serve(&settings, redis, false, listeners, shutdown, announce).await?;
+    serve(&settings, redis, None, listeners, shutdown, announce).await?;
     Ok(())
 }
 
@@ -290,7 +290,7 @@ pub(crate) const BUILD_WARNING: Option<&str> = match option_env!("QUICK_BUILD") 
 async fn serve(
     settings: &Config,
     redis: ConnectOptions,
-    has_lost_data: bool,
+    embedded_loss: Option<&Loss>,
     listeners: Listeners,
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
@@ -345,8 +345,8 @@ async fn serve(
     if settings.ledger.url.is_some() {
         store.use_as_cache();
     }
-    if has_lost_data {
-        store.report_data_loss(None, uuid::Uuid::new_v4().as_bytes());
+    if let Some(loss) = embedded_loss {
+        store.record_embedded_loss(loss);
     }
     if let Some(name) = &settings.record_data_loss {
         store.record_data_loss(name.clone());

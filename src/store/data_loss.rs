@@ -2,6 +2,7 @@
 
 use super::commands::{self, is_out_of_memory};
 use super::connector::MultiplexedConnection;
+use super::embedded::Loss;
 use super::{Store, keys, memory, unavailable};
 use claimlock_domain::data_loss::DataLoss;
 use claimlock_domain::failure::{Cause, Failure};
@@ -11,6 +12,14 @@ use std::time::Instant;
 const MERGE: &str = include_str!("../../lua/replication/data_losses.lua");
 
 impl Store {
+    /// Records the embedded store's latest loss, unless an earlier start has.
+    pub(crate) fn record_embedded_loss(&self, loss: &Loss) {
+        if loss.is_new {
+            self.report_data_loss(None, &loss.evidence);
+        }
+        (self.losses).send_modify(|known| known.add_once(self.role(), &loss.evidence));
+    }
+
     /// Stores `losses`, and returns all unexpired records.
     pub(crate) async fn merge_data_losses(
         &self,

@@ -7,6 +7,7 @@
 mod aof;
 mod data_dir;
 pub(crate) mod inspect;
+mod loss;
 mod memory;
 mod permissions;
 mod restore;
@@ -24,6 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time;
 
 use data_dir::{DataDir, failed_at};
+pub(crate) use loss::Loss;
 pub use memory::MemorySettings;
 use memory::OomWatch;
 use server::{Launcher, Process};
@@ -151,7 +153,7 @@ fn status_suffix(status: Option<ExitStatus>) -> String {
 pub struct Embedded {
     url: String,
     socket: PathBuf,
-    has_lost_data: bool,
+    loss: Option<Loss>,
     stop: oneshot::Sender<Duration>,
     supervisor: JoinHandle<()>,
 }
@@ -169,39 +171,37 @@ impl Embedded {
         let mut has_lost_data = false;
         if let Some(lock) = dir.lock_for_server()? {
             let path = dir.path();
-            let was_used = path.join(server::LAST_PROGRAM_FILE).exists();
-            has_lost_data = was_used && !restore::has_data(path);
+            has_lost_data = loss::has_occurred(path);
             let mut prepared = restore::prepare(path);
-            if !was_used && restore::is_empty(path) {
-                prepared = prepared.and_then(|()| memory::mark_as_new(path));
+            if has_lost_data {
+                prepared = prepared.and_then(|()| loss::save(path).and(memory::forget_limit(path)));
             }
             lock.unlock().and(prepared).map_err(failed_at(path))?;
         }
+        let loss = loss::latest(dir.path(), has_lost_data).map_err(failed_at(dir.path()))?;
         let url = dir.socket_url();
         let socket = dir.socket_to_connect().to_owned();
-        let max_memory = settings.memory.limit_for(dir.path());
-        let launcher = Launcher::new(program, dir, settings.fsync_always, max_memory);
+        let launcher = Launcher::new(program, dir, &settings);
         let mut oom = OomWatch::new(&settings.memory);
 
         let mut process = launcher.start_or_adopt().await?;
         let is_spawned = process.is_spawned();
-        tokio::select! {
+        let is_ready = tokio::select! {
             exit = process.wait_for_exit() => {
                 oom.report(exit.status);
                 return Err(launcher.startup_error(exit));
             }
-            ready = time::timeout(STARTUP_WAIT, launcher.wait_ready(is_spawned)) => {
-                if ready.is_err() {
-                    tracing::warn!("embedded server is not ready yet; it may still be loading data");
-                }
-            }
+            ready = time::timeout(STARTUP_WAIT, launcher.wait_ready(is_spawned)) => ready.is_ok(),
+        };
+        if !is_ready {
+            tracing::warn!("embedded server is not ready yet; it may still be loading data");
         }
         let (stop, stopped) = oneshot::channel();
-        let supervisor = tokio::spawn(supervise(launcher, process, oom, stopped));
+        let supervisor = tokio::spawn(supervise(launcher, process, is_ready, oom, stopped));
         Ok(Self {
             url,
             socket,
-            has_lost_data,
+            loss,
             stop,
             supervisor,
         })
@@ -212,9 +212,9 @@ impl Embedded {
         self.url.clone()
     }
 
-    /// Whether the data of an earlier run was missing from the data directory at startup.
-    pub(crate) fn has_lost_data(&self) -> bool {
-        self.has_lost_data
+    /// The last time that a start found the data missing or restored from a backup.
+    pub(crate) fn loss(&self) -> Option<&Loss> {
+        self.loss.as_ref()
     }
 
     /// The socket path. May be valid only within this process.
@@ -241,6 +241,7 @@ async fn shut_down(launcher: &Launcher, process: Process, timeout: Duration) {
         process
             .terminate(deadline.saturating_duration_since(Instant::now()))
             .await;
+        loss::advance_generation(launcher.dir(), false);
     } else {
         tracing::error!(
             "embedded server cannot persist acknowledged writes because the disk is full; \
@@ -253,6 +254,7 @@ async fn shut_down(launcher: &Launcher, process: Process, timeout: Duration) {
 async fn supervise(
     launcher: Launcher,
     mut process: Process,
+    mut is_ready: bool,
     mut oom: OomWatch,
     mut stop: oneshot::Receiver<Duration>,
 ) {
@@ -261,12 +263,14 @@ async fn supervise(
         let since = Instant::now();
         // The server may still be loading, or may replace an adopted one.
         let is_spawned = process.is_spawned();
-        let record_program = async {
-            launcher.wait_ready(is_spawned).await;
+        let finish_startup = async {
+            if !std::mem::take(&mut is_ready) {
+                launcher.wait_ready(is_spawned).await;
+            }
             pending().await
         };
         let exit = tokio::select! {
-            exit = record_program => exit,
+            exit = finish_startup => exit,
             exit = process.wait_for_exit() => exit,
             timeout = &mut stop => {
                 if let Ok(timeout) = timeout {

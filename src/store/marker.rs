@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// What a loss of this Redis is recorded as.
-    fn role(&self) -> &'static str {
+    pub(super) fn role(&self) -> &'static str {
         match self.is_cache.load(Ordering::Relaxed) {
             true => CACHE,
             false => REDIS,

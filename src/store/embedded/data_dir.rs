@@ -204,6 +204,20 @@ fn read_pid(file: &mut File) -> Option<i32> {
     text.trim().parse().ok()
 }
 
+/// Replaces a small file atomically and durably.
+pub(super) fn write_durably(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let mut file = File::create(&temporary)?;
+    writeln!(file, "{text}")?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
+}
+
+pub(super) fn read_number(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
 pub(super) fn failed_at(path: &Path) -> impl Fn(io::Error) -> EmbeddedError {
     move |source| EmbeddedError::Folder {
         path: path.to_owned(),

@@ -1,22 +1,25 @@
 //! Chooses the server's `maxmemory`, and reports when the kernel kills it for lack of memory.
 
-use std::fs::File;
-use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitStatus;
+use std::{fs, io};
 
 use bytesize::ByteSize;
 use nix::sys::signal::Signal;
 
-/// Marks a data directory that gets the derived limit. Without it, the data may be from a release
-/// that had no limit, and one would refuse requests that used to succeed.
-const MARKER_FILE: &str = "limit-memory";
+use super::data_dir::{read_number, write_durably};
+
+/// The last limit that applied to the data, if any. Without it, each restart of a full store
+/// would add headroom again.
+const LIMIT_FILE: &str = "maxmemory";
+/// Existing data may grow by this fraction.
+const HEADROOM_DIVISOR: u64 = 4;
 
 /// What the server may use of its container's memory.
 #[derive(Clone, Copy, Debug)]
 pub struct MemorySettings {
-    /// The operator's limit in bytes, which applies to any directory. Zero means unlimited.
+    /// The operator's limit in bytes, which applies whatever the size of the data. Zero means unlimited.
     pub configured: Option<u64>,
     /// The limit that fits the container, if that has one.
     pub derived: Option<u64>,
@@ -25,33 +28,50 @@ pub struct MemorySettings {
 }
 
 impl MemorySettings {
-    /// The `maxmemory` for the data in `dir`, or `None` to leave it unset.
-    pub(super) fn limit_for(&self, dir: &Path) -> Option<u64> {
-        if self.configured.is_some() {
-            return self.configured;
+    /// The `maxmemory` until the size of the data is known. Zero means unlimited.
+    pub(super) fn initial_limit(&self) -> u64 {
+        self.configured.or(self.derived).unwrap_or(0)
+    }
+
+    /// Chooses and saves the `maxmemory` for a server that uses `used` bytes after loading `dir`.
+    pub(super) fn limit_for(&self, dir: &Path, used: u64) -> u64 {
+        let file = dir.join(LIMIT_FILE);
+        let (mut limit, previous) = (self.initial_limit(), read_number(&file));
+        if let (None, Some(derived)) = (self.configured, self.derived) {
+            let needed = used + used / HEADROOM_DIVISOR;
+            limit = derived.max(needed.min(previous.unwrap_or(u64::MAX)));
+            let (size, fitting) = (ByteSize(limit), ByteSize(derived));
+            if limit > derived {
+                tracing::warn!(
+                    "the embedded store is limited to {size} because of its existing data, but \
+                     only {fitting} fits the container, so it can be OOM-killed; raise the \
+                     container's memory limit, or set --embedded-max-memory"
+                );
+            } else {
+                tracing::info!(
+                    "the embedded store is limited to {size} to fit the container; \
+                     --embedded-max-memory overrides this"
+                );
+            }
         }
-        let derived = self.derived?;
-        let size = ByteSize(derived);
-        if dir.join(MARKER_FILE).exists() {
-            tracing::info!(
-                "the embedded store is limited to {size} to fit the container; \
-                 --embedded-max-memory overrides this"
-            );
-            return Some(derived);
+        let saved = match limit {
+            0 => forget_limit(dir),
+            _ if previous == Some(limit) => Ok(()),
+            _ => write_durably(&file, &limit.to_string()),
+        };
+        if let Err(error) = saved {
+            tracing::warn!(%error, "cannot save the embedded store's memory limit");
         }
-        tracing::warn!(
-            "the embedded store has no memory limit, because its data is from an earlier version \
-             or a backup, so it can be OOM-killed; set --embedded-max-memory ({size} fits this \
-             container, and 0 means unlimited)"
-        );
-        None
+        limit
     }
 }
 
-/// Records that `dir` has never held data.
-pub(super) fn mark_as_new(dir: &Path) -> io::Result<()> {
-    File::create(dir.join(MARKER_FILE))?;
-    File::open(dir)?.sync_all()
+/// Call it when `dir` gets data to which its last limit did not apply.
+pub(super) fn forget_limit(dir: &Path) -> io::Result<()> {
+    match fs::remove_file(dir.join(LIMIT_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Tells an out-of-memory (OOM) kill from another SIGKILL, by the container's count of them.
@@ -90,22 +110,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_new_directory_gets_the_derived_limit() {
-        let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        mark_as_new(new.path()).unwrap();
-        for (configured, derived, expected) in [
-            (None, None, [None, None]),
-            (None, Some(5), [Some(5), None]),
-            (Some(9), Some(5), [Some(9), Some(9)]),
-            (Some(0), Some(5), [Some(0), Some(0)]),
+    fn derived_limit_covers_the_data_without_growing() {
+        let dir = tempfile::tempdir().unwrap();
+        for (start, configured, derived, used, expected) in [
+            ("older data", None, Some(50), 80, 100),
+            ("full", None, Some(50), 120, 100),
+            ("some has expired", None, Some(50), 60, 75),
+            ("most has expired", None, Some(50), 8, 50),
+            ("smaller container", None, Some(20), 32, 40),
+            ("configured", Some(9), Some(20), 32, 9),
+            ("no container", None, None, 32, 0),
+            ("grown without a limit", None, Some(20), 400, 500),
+            ("unlimited", Some(0), Some(20), 400, 0),
         ] {
             let settings = MemorySettings {
                 configured,
                 derived,
                 oom_kills: || 0,
             };
-            let limits = [&new, &old].map(|dir| settings.limit_for(dir.path()));
-            assert_eq!(limits, expected, "{settings:?}");
+            assert_eq!(settings.limit_for(dir.path(), used), expected, "{start}");
         }
     }
 

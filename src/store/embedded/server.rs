@@ -19,10 +19,11 @@ use tokio::process::{Child, Command};
 use tokio::time::{self, Instant};
 
 use super::data_dir::{DataDir, failed_at, write_pid};
-use super::{EmbeddedError, aof};
+use super::{EmbeddedError, EmbeddedSettings, MemorySettings, aof, loss};
+use crate::store::commands::info_field;
 use claimlock_common::text_file;
 
-const LOG: &str = "redis.log";
+pub(super) const LOG: &str = "redis.log";
 const MAX_LOG_BYTES: u64 = 1 << 20;
 const LOG_TAIL: u64 = 2 << 10;
 const LOG_TAIL_LINES: usize = 8;
@@ -62,8 +63,9 @@ pub(super) fn find_program(search_path: &OsStr, dir: &Path) -> Option<PathBuf> {
 pub(super) struct Launcher {
     program: PathBuf,
     dir: DataDir,
+    memory: MemorySettings,
     /// The settings that also apply to an adopted server.
-    required: Vec<(&'static str, String)>,
+    required: [(&'static str, String); 4],
 }
 
 /// A server process, which may have just exited.
@@ -96,25 +98,28 @@ enum Ownership {
 }
 
 impl Launcher {
-    pub(super) fn new(
-        program: PathBuf,
-        dir: DataDir,
-        fsync_always: bool,
-        max_memory: Option<u64>,
-    ) -> Self {
-        let appendfsync = if fsync_always { "always" } else { "everysec" };
-        let mut required = vec![
+    pub(super) fn new(program: PathBuf, dir: DataDir, settings: &EmbeddedSettings) -> Self {
+        let appendfsync = match settings.fsync_always {
+            true => "always",
+            false => "everysec",
+        };
+        let required = [
             ("appendonly", "yes".to_owned()),
             ("appendfsync", appendfsync.to_owned()),
             // Before the limit, so that an adopted server evicts nothing.
             ("maxmemory-policy", "noeviction".to_owned()),
+            ("maxmemory", settings.memory.initial_limit().to_string()),
         ];
-        required.extend(max_memory.map(|bytes| ("maxmemory", bytes.to_string())));
         Self {
             program,
             dir,
+            memory: settings.memory,
             required,
         }
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     fn log_path(&self) -> PathBuf {
@@ -157,13 +162,14 @@ impl Launcher {
         }
     }
 
-    /// Waits until the server has loaded its data and responds. Then records the executable, unless
-    /// the server was adopted and may be a different one.
+    /// Waits until the server has loaded its data and responds. Then sets its memory limit, and
+    /// records the executable, unless the server was adopted and may be a different one.
     pub(super) async fn wait_ready(&self, is_spawned: bool) {
         loop {
             let result: RedisResult<()> = async {
                 let mut connection = self.connect(PING_TIMEOUT).await?;
-                redis::cmd("PING").exec_async(&mut connection).await
+                redis::cmd("PING").exec_async(&mut connection).await?;
+                self.limit_memory(&mut connection).await
             }
             .await;
             match result {
@@ -173,12 +179,23 @@ impl Launcher {
                 Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         }
+        loss::advance_generation(self.dir.path(), is_spawned);
         let marker = self.dir.path().join(LAST_PROGRAM_FILE);
         let name = self.program.file_name().unwrap_or_default().as_bytes();
         if is_spawned && !fs::read(&marker).is_ok_and(|recorded| recorded == name) {
             // On failure, the next startup uses the default search order.
             let _ = fs::write(marker, name);
         }
+    }
+
+    async fn limit_memory(&self, connection: &mut MultiplexedConnection) -> RedisResult<()> {
+        let mut info = redis::cmd("INFO");
+        let info: String = info.arg("memory").query_async(connection).await?;
+        let used = info_field(&info, "used_memory").and_then(|bytes| bytes.parse().ok());
+        let limit = self.memory.limit_for(self.dir.path(), used.unwrap_or(0));
+        let mut change = redis::cmd("CONFIG");
+        change.arg("SET").arg("maxmemory").arg(limit);
+        change.exec_async(connection).await
     }
 
     /// The error for a server that exited before it was ready.

@@ -96,8 +96,6 @@ async fn directory_is_readable() {
             assert_eq!(failover::losses(server).await, [""; 0]);
         };
         with_server(FILE, &data.path, directory.taken_at - now(), check).await;
-        // An older directory may already hold more than the derived limit.
-        assert_eq!(data.path.join("limit-memory").exists(), release >= V7);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Runs the commands of docs/backup.md, and starts the embedded store on other backups.
 
 use crate::support::Outcome;
-use crate::support::data_dir::DataDir;
+use crate::support::data_dir::{DataDir, acknowledge_losses};
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::program::Program;
@@ -102,9 +102,10 @@ async fn embedded_backup_loaded_or_rejected() {
         let directory = DataDir::new();
         sh(work.path(), &restore, &[data_dir(&directory)]).await;
         let server = Program::serve_embedded(&directory.path).await;
+        assert_eq!(acknowledge_losses(&server).await, 1, "{restore}");
         call(&server, claim("later", "a")).await.claimed();
         call(&server, complete("later", "a", b"")).await;
-        assert_filled(server).await;
+        assert_eq!(stop(server).await, 1.0);
 
         // A restart does not load the backup again.
         let server = Program::serve_embedded(&directory.path).await;

@@ -11,7 +11,9 @@ use redis::AsyncTypedCommands;
 use tempfile::TempDir;
 
 use super::eventually;
+use super::program::Program;
 use super::redis::connect;
+use super::shell::Shell;
 
 /// On drop, kills a Redis that still runs in it.
 pub struct DataDir {
@@ -143,4 +145,18 @@ pub fn redis_server() -> PathBuf {
         .map(|dir| dir.join("redis-server"))
         .find(|program| program.exists())
         .unwrap()
+}
+
+/// Acknowledges the server's open data losses, and returns their number.
+pub async fn acknowledge_losses(server: &Program) -> usize {
+    server.wait_until_ready().await;
+    let shell = Shell::new(server.grpc);
+    let listed = shell.exits(0, "data-loss ls -o json").await.stdout;
+    for line in listed.lines() {
+        let loss: serde_json::Value = serde_json::from_str(line).unwrap();
+        let id = loss["id"].as_str().unwrap();
+        let command = format!("data-loss acknowledge {id} --reason test");
+        shell.exits(0, &command).await;
+    }
+    listed.lines().count()
 }
