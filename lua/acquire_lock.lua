@@ -41,6 +41,7 @@ local is_known = redis.call('EXISTS', HOLDERS, ENDS, LIMITS, LIVE, QUEUE, WAITER
 local h = is_known and holder_of(token) or nil
 local reason = spent(token, h)
 if reason then return {now, 'lost', reason} end
+if is_full and (is_live(h) or ARGV[14] ~= '0' or waiter_of(token)) then allow_when_full() end
 if not is_known then
   h = grant()
   keep()

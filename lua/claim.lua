@@ -93,6 +93,7 @@ if state == IN_FLIGHT or state == GIVEN_UP then
     r[EXPIRES_AT] = expiry(r, max_retention)
   end
   changed = make_stricter_before() or changed
+  if changed or r[TOKEN] == token then allow_when_full() end
 
   if r[TOKEN] == token and state == IN_FLIGHT then
     -- The same nonce is the same call, sent again by the service after its connection broke.

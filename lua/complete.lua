@@ -9,8 +9,9 @@
 --            ARGV[16] retention, ms  ARGV[17] fingerprint
 --   ARGV[18...] what else the digest may be stored as
 -- Returns after {now,
---   'completed', expires_at}: also to a repeat with an equal response, which changes nothing
---   'recorded', expires_at}: the same, where nothing was known of the key, and the receipt made its record
+--   'completed', expires_at, ...}: also to a repeat with an equal response, which changes nothing. Ends with 1 if this call
+--     dropped the response for lack of memory
+--   'recorded', expires_at, ...}: the same, where nothing was known of the key, and the receipt made its record
 --   'lost', reason}: NOT_FOUND, TAKEN_OVER, RELEASED, FORCED, COMPLETED
 --   'other', digest}: the token completed the claim with another response, or one whose digest is not among those given
 --   'late'}
@@ -49,11 +50,13 @@ elseif r[TOKEN] ~= token then
   return {now, 'lost', 'TAKEN_OVER'}
 end
 
+-- The digest is stored even without the response, so that a retry is recognized.
+local is_dropped = #ARGV[7] > LARGEST_INLINE and not has_capacity()
 local response
-if ARGV[6] == '1' then
+if ARGV[6] == '1' and not is_dropped then
   response = {bytes = ARGV[7], status = tonumber(ARGV[8]), size = tonumber(ARGV[9])}
   if ARGV[11] ~= '' then response.retention = ARGV[11] * 1000 end
 end
 complete(r, ARGV[10] == '' and r[RETENTION] or ARGV[10] * 1000, response, digest)
 save(r)
-return {now, is_by_receipt and 'recorded' or 'completed', r[EXPIRES_AT]}
+return {now, is_by_receipt and 'recorded' or 'completed', r[EXPIRES_AT], is_dropped and 1 or nil}

@@ -13,6 +13,8 @@
 local nonce, attempt, policy = ARGV[10], ARGV[11], ARGV[12]
 local reason = spent()
 if reason then return vote(reason) end
+local has_waited = policy ~= 'no' and ARGV[14] ~= 1
+if is_full and (has_waited or is_holder() or is_own(reservation) or waiter_of(token)) then allow_when_full() end
 local earlier_ticket = ARGV[14] == 1 and tonumber(call('ZSCORE', QUEUE, token)) or nil
 local function with_ticket(reply)
   reply[4] = earlier_ticket

@@ -7,6 +7,7 @@ local packed = call('GET', key)
 local r = packed and cmsgpack.unpack(packed)
 if not r or r[STATE] ~= IN_FLIGHT or r[TOKEN] ~= token or r[VERSION] ~= 0 or now >= r[EXPIRES_AT] then return end
 if r[SPENT][1] or r[WAITERS][1] then return end
+if #response > LARGEST_INLINE and not has_capacity() then return end
 
 retention = retention == '' and r[RETENTION] or retention * 1000
 local expires_at = now + retention

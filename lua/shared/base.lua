@@ -23,6 +23,14 @@ local function mint(last)
   return math.max(last + 1, now, tonumber(ARGV[2]) + 1)
 end
 
+-- Lets a call that continues earlier work write to a full Redis. Redis stops enforcing maxmemory for a script after its first
+-- write, even one that deletes nothing. The batch then ends with this call, so that no new work follows it.
+local function allow_when_full()
+  if not is_full then return end
+  redis.call('UNLINK', KEYS[1] .. ':none')
+  is_limit_lifted = true
+end
+
 local function expire_at(key, microseconds)
   redis.call('PEXPIREAT', key, text(math.ceil(microseconds / 1000)))
 end

@@ -43,11 +43,16 @@ for index = 1, #ARGV do
   local succeeded, reply, bytes = true, nil, nil
   if fast then succeeded, reply, bytes = pcall(fast, offset, cmsgpack.unpack(ARGV[index])) end
   if succeeded and not reply then succeeded, reply, bytes = pcall(run_general, index, offset + 1, offset + keys_per_call) end
+  -- Redis refuses only a script's first write for lack of memory, so the call has changed nothing and can run again.
+  if not succeeded and not is_full and string.find(type(reply) == 'table' and reply.err or tostring(reply), '^OOM ') then
+    is_full = true
+    succeeded, reply, bytes = pcall(run_general, index, offset + 1, offset + keys_per_call)
+  end
   if not succeeded then
     local message = type(reply) == 'table' and reply.err or tostring(reply)
     reply = {ok = string.find(message, '^%u+ ') and message or 'ERR ' .. message}
   end
   replies[index], total_bytes = reply, total_bytes + (bytes or 0)
-  if now - started > MAX_MICROSECONDS or total_bytes > MAX_BYTES then break end
+  if is_limit_lifted or now - started > MAX_MICROSECONDS or total_bytes > MAX_BYTES then break end
 end
 return replies

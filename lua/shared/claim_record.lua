@@ -50,3 +50,14 @@ local function blank()
     0, 0,
   }
 end
+
+-- Whether Redis is within one and a half times its maxmemory, or does not reveal that. Its usage includes the call's arguments.
+local function has_capacity()
+  local _, is_overfull = pcall(function()
+    local info = redis.acl_check_cmd('INFO', 'memory') and call('INFO', 'memory')
+    local function field(name) return tonumber(string.match(info, '\n' .. name .. ':(%d+)')) end
+    local limit = field('maxmemory')
+    return limit > 0 and field('used_memory') - field('mem_not_counted_for_evict') > 1.5 * limit
+  end)
+  return is_overfull ~= true
+end

@@ -10,5 +10,8 @@ local function text(number) return format(WHOLE_NUMBER, number) end
 -- Microseconds on the Redis clock, set by batch.lua.
 local now
 
+-- Whether Redis has refused a write of this batch for lack of memory, and whether a call has then used `allow_when_full`.
+local is_full, is_limit_lifted
+
 -- The prefix of an instance's wake-up channel.
 local CHANNEL = 'cl:w:'

@@ -4,6 +4,7 @@ use super::arguments::Arguments;
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
 use super::{Store, keys, scripts};
+use claimlock_common::log_throttle::LogThrottle;
 use claimlock_common::trace;
 use claimlock_common::trace::{Holder, Identifiers, Loss, Origin};
 use claimlock_domain::claim::{
@@ -22,6 +23,8 @@ use claimlock_domain::response::StoredResponse;
 use claimlock_domain::token::{ClaimToken, Nonce};
 use claimlock_domain::uncertain::{Change, Condition, Inspected};
 use std::time::{Duration, Instant};
+
+static DROPPED_RESPONSE_LOG: LogThrottle = LogThrottle::new(1, Duration::from_secs(10));
 
 impl Store {
     /// Claims a key. `nonce` identifies the request for [`Store::undo_claim`]. With
@@ -269,7 +272,8 @@ impl Store {
         renewed(&mut reply)
     }
 
-    /// Completes a claim and stores its response.
+    /// Completes a claim and stores its response, unless that is large and Redis is far above its
+    /// memory limit.
     pub(crate) async fn complete(
         &self,
         completion: &Complete,
@@ -314,6 +318,16 @@ impl Store {
         match reply.kind.as_str() {
             "completed" | "recorded" => {
                 let expires_at = reply.fields().integer()?;
+                if reply.trailing_integer()?.is_some()
+                    && let Some(suppressed) = DROPPED_RESPONSE_LOG.admit()
+                {
+                    tracing::error!(
+                        tenant = completion.id.tenant.as_str(),
+                        suppressed,
+                        "completed a claim without its response, because redis is over 150% of \
+                         its memory limit; raise maxmemory or --embedded-max-memory"
+                    );
+                }
                 Ok(CompleteOutcome::Completed {
                     retention_left: reply.left(expires_at),
                     by_receipt: reply.kind == "recorded",

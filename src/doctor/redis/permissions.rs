@@ -257,11 +257,16 @@ mod tests {
                 continue;
             }
             // A quorum member's health check requires INFO, and its connection requires SELECT.
+            // Complete works without INFO.
             let is_member = path.ends_with("shared/member.lua");
-            let script = fs::read_to_string(path).expect("a script");
+            let is_exempt = |name: &str| match name {
+                "INFO" => is_member || path.ends_with("shared/claim_record.lua"),
+                name => is_member && name == "SELECT",
+            };
+            let script = fs::read_to_string(&path).expect("a script");
             for call in script.split("call('").skip(1) {
                 let (name, _) = call.split_once('\'').expect("a closing quote");
-                if !(is_member && matches!(name, "INFO" | "SELECT")) {
+                if !is_exempt(name) {
                     found.insert(name.to_lowercase());
                 }
             }

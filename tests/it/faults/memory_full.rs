@@ -1,5 +1,6 @@
 //! A Redis at its memory limit: it refuses new grants or evicts keys, depending on its policy.
 
+use crate::support::cases::cases;
 use crate::support::claims::RETENTION;
 use crate::support::client_ext::ClientExt as _;
 use crate::support::metrics::Scrape;
@@ -11,7 +12,8 @@ use crate::support::requests::*;
 use crate::support::responses::assert_store_unavailable;
 use crate::support::service::{STORE_TIMEOUT, http_status, store_timeout};
 use crate::support::{Backend, Fixture, Outcome, eventually};
-use claimlock_client::proto::{AbandonEffect, ClaimRequest, LossReason};
+use claimlock_client::proto::{AbandonEffect, ClaimRequest, LeaseOverPolicy, LossReason};
+use futures_util::future::join_all;
 
 const UNAVAILABLE: &str = "STORE_UNAVAILABLE";
 const FULL: &str = "CONFIG SET maxmemory 1";
@@ -60,6 +62,10 @@ async fn claims_can_end_but_not_start() {
     f.assert_unavailable(claim("new", "a"), UNAVAILABLE).await;
     assert_eq!(f.redis.dump().await, before);
 
+    assert!(f.call(claim("completed", "a")).await.claimed().already_held);
+    let mut stricter = claim("completed", "b");
+    stricter.set_on_lease_over(LeaseOverPolicy::MarkUncertain);
+    f.call(stricter).await.in_flight();
     f.call(renew_claim("completed", "a")).await.renewed();
     f.complete_done("completed").await;
     for _ in 0..2 {
@@ -80,6 +86,50 @@ async fn claims_can_end_but_not_start() {
     f.call(abandon("awaited", "a", AbandonEffect::None)).await;
     waiter.await.unwrap().unwrap().claimed();
     f.finish().await;
+}
+
+/// Concurrent calls share a script, in which Redis enforces its limit only until the first write.
+#[tokio::test]
+async fn new_work_does_not_follow_a_retry() {
+    let f = Fixture::start(Backend::Redis).await;
+    f.call(claim("held", "a")).await.claimed();
+    f.redis.run(FULL).await;
+    let keys = ["held", "new"].repeat(100);
+    let calls = keys.iter().map(|key| claim(key, "a").send(f.client()));
+    for (key, result) in keys.iter().zip(join_all(calls).await) {
+        assert_eq!(result.is_ok(), *key == "held", "{key}: {result:?}");
+    }
+}
+
+cases! { response_is_dropped_only_if_it_does_not_fit:
+    unlimited(0, RESPONSE.len(), "+info", true),
+    just_full(95, RESPONSE.len(), "+info", true),
+    overfull(50, RESPONSE.len(), "+info", false),
+    small(50, 4000, "+info", true),
+    usage_unknown(50, RESPONSE.len(), "-info", true),
+}
+
+/// `percent` is the limit, relative to the memory in use.
+async fn response_is_dropped_only_if_it_does_not_fit(
+    percent: u64,
+    bytes: usize,
+    acl: &str,
+    is_kept: bool,
+) {
+    let (f, body) = (Fixture::start(Backend::Redis).await, &RESPONSE[..bytes]);
+    f.call(claim("k", "a")).await.claimed();
+    let limit = used_memory(&f.redis).await * percent / 100;
+    f.redis.run(&format!("CONFIG SET maxmemory {limit}")).await;
+    f.redis.run(&format!("ACL SETUSER claimlock {acl}")).await;
+    for _retry in 0..2 {
+        let completed = f.call(complete("k", "a", body)).await;
+        completed.expect_completed(RETENTION);
+        let replay = f.call(claim("k", "b")).await.replay();
+        assert!(replay.response == is_kept.then(|| response(body)));
+        f.redis.run(UNLIMITED).await;
+    }
+    let other = f.call(complete("k", "a", b"other")).await;
+    assert_eq!(other, Outcome::Lost(LossReason::Completed));
 }
 
 async fn used_memory(redis: &RedisServer) -> u64 {

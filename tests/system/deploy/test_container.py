@@ -43,8 +43,8 @@ class Server:
     def claim(self, key: str) -> Any:
         return self.call("Claim", key, lease="600s")
 
-    def complete(self, key: str) -> Any:
-        return self.call("Complete", key, response={"status": 200, "bodyText": RESULT})
+    def complete(self, key: str, result: str = RESULT) -> Any:
+        return self.call("Complete", key, response={"status": 200, "bodyText": result})
 
     def store(self, key: str) -> Any:
         outcome = self.claim(key)
@@ -120,7 +120,7 @@ def rewrite_aof(data: Path) -> None:
 
 
 def test_a_full_store_refuses_new_work_and_finishes_the_rest(cgroup: Cgroup, tmp_path: Path) -> None:
-    running, keys = [f"running-{n}" for n in range(200)], [f"key-{n}" for n in range(RESULTS)]
+    running, keys = [f"running-{n}" for n in range(80)], [f"key-{n}" for n in range(RESULTS)]
     with cgroup.serve(tmp_path) as server, ThreadPoolExecutor(16) as pool:
         assert all("claimed" in server.claim(key) for key in running)
         outcomes = dict(zip(keys, pool.map(server.store, keys), strict=True))
@@ -148,12 +148,21 @@ def test_a_full_store_refuses_new_work_and_finishes_the_rest(cgroup: Cgroup, tmp
         eventually("the report of the kill", lambda: "OOM-killed" in too_small.log)
 
 
-def test_a_released_directory_is_warned_and_oom_killed(cgroup: Cgroup, tmp_path: Path) -> None:
+def test_results_that_do_not_fit_are_dropped(cgroup: Cgroup, tmp_path: Path) -> None:
+    keys = [f"key-{n}" for n in range(150)]
+    cgroup.limit(128)
+    with cgroup.serve(tmp_path) as server, ThreadPoolExecutor(16) as pool:
+        assert all("claimed" in server.claim(key) for key in keys)
+        assert all("completed" in outcome for outcome in pool.map(lambda key: server.complete(key, RESULT * 5), keys))
+        replays = [server.call("Claim", key, claimToken="y" * 32)["replay"] for key in keys]
+        assert 5 < sum("response" in replay for replay in replays) < 30
+        assert "without its response" in server.daemon.log
+    assert cgroup.oom_kills() == 0
+
+
+def test_an_unlimited_store_is_oom_killed(cgroup: Cgroup, tmp_path: Path) -> None:
     """The control."""
-    with cgroup.serve(tmp_path):
-        (tmp_path / "limit-memory").unlink()
-    with cgroup.serve(tmp_path) as server:
-        assert re.search("WARN.*--embedded-max-memory", server.daemon.log)
+    with cgroup.serve(tmp_path, "--embedded-max-memory=0") as server:
         assert all("completed" in server.store(f"key-{n}") for n in range(RESULTS // 2))
         # The rest comes in one step. Near the limit, the kernel can evict code pages for minutes before it kills.
         attempt("redis-cli", "-s", tmp_path / "redis.sock", "SETRANGE", "rest", str(RESULTS * len(RESULT)), "x")

@@ -1,6 +1,6 @@
 //! Waiters are served despite lost wake-ups, and despite Redis restarting, pausing or losing data.
 
-use super::{Turn, TwoInstances, Waiter, numbers, outcome, take_turn, turns, wait_for_queue};
+use super::{Turn, TwoInstances, Waiter, numbers, outcome, take_turn, turns, wait, wait_for_queue};
 use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};
@@ -196,16 +196,29 @@ async fn late_reconnect_keeps_order(backend: Backend) {
     f.finish().await;
 }
 
-#[behaviour(locks, redis_locks)]
+#[behaviour(locks)]
 async fn out_of_memory_keeps_order(backend: Backend) {
     let f = TwoInstances::start(backend).await;
-    let waiters = f.enqueue("r", 0..6).await;
-    f.redis.run("CONFIG SET maxmemory 1").await;
-    f.release("holder").await;
+    let mut earlier = Vec::new();
+    for number in 0..6 {
+        earlier.push(f.join(number, wait("r", &number.to_string())).await);
+    }
+    for server in f.lock_servers() {
+        server.run("CONFIG SET maxmemory 1").await;
+    }
+    // Each waiter resumes on the other instance, as after a rotation, and the last one first.
+    let mut waiters = Vec::new();
+    for (number, superseded) in earlier.into_iter().enumerate().rev() {
+        let resumed = tokio::spawn(take_turn(f.client(number + 1), "r", number));
+        waiters.push(resumed);
+        outcome(superseded).await.held();
+    }
     // Longer than a position lasts without a heartbeat.
     sleep(ms(3500)).await;
     wait_for_queue(&f, "r", 6).await;
-    f.redis.run("CONFIG SET maxmemory 0").await;
+    assert!(f.call(wait("r", "holder")).await.acquired().already_held);
+    wait("r", "newcomer").send(f.client(0)).await.unwrap_err();
+    f.release("holder").await;
     f.assert_order(&prompt_turns(waiters).await, 0..6);
     f.finish().await;
 }
