@@ -4,7 +4,7 @@
 --   ARGV[4] token   ARGV[5] lease, ms; '' for that of the acquisition
 --   ARGV[6] the stream that asks, '' where none does   ARGV[7] when it was asked, microseconds; 0 for none
 -- Returns after {now,
---   'renewed', lease_end, fence}
+--   'renewed', lease_end, fence, hold_until, lock_delay, mode, max_holders}
 --   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED
 --   'late'}
 
@@ -18,4 +18,4 @@ own(h, OWNER, ARGV[6], tonumber(ARGV[7]))
 h[LEASE_END] = math.max(h[LEASE_END], now + (ARGV[5] == '' and h[LEASE] or ARGV[5] * 1000))
 put(token, h)
 keep()
-return {now, 'renewed', h[LEASE_END], h[FENCE]}
+return {now, 'renewed', h[LEASE_END], h[FENCE], h[HOLD_UNTIL], h[DELAY], h[MODE], h[LIMIT]}

@@ -44,6 +44,11 @@ pub(crate) enum Requester {
 }
 
 impl Requester {
+    /// Whether the current request repeats one that this instance has granted.
+    pub(crate) fn is_holder() -> bool {
+        REQUESTER.try_get() == Ok(Self::Holder)
+    }
+
     pub(crate) fn scope<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
         REQUESTER.scope(self, call)
     }
@@ -98,7 +103,7 @@ impl Admission {
         let queued_before = self.queued.load(Ordering::Relaxed);
         let slot = match self.slots.try_acquire() {
             Ok(slot) => Some(slot),
-            Err(_) if REQUESTER.try_get() == Ok(Requester::Holder) => None,
+            Err(_) if Requester::is_holder() => None,
             Err(_) => Some(Box::pin(self.wait_for_slot(deadline, is_responding)).await?),
         };
         let started = Instant::now();

@@ -13,7 +13,7 @@ use crate::ledger::{Ledger, LedgerSettings, MigrateError, Migrated, Schema};
 use crate::metrics::{Metrics, TenantLimit};
 use crate::rpc::{self, GracefulShutdown, Health, Port, ServeSettings, Tls, TlsError};
 use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings, Loss, MemorySettings};
-use crate::store::{BadUrl, ConnectOptions, LockStore, Quorum, Store, StoreSettings};
+use crate::store::{BadUrl, ConnectOptions, LockStore, Protection, Quorum, Store, StoreSettings};
 use claimlock_common::postgres::connector::BadLedgerUrl;
 use claimlock_common::settings::{SettingsError, StepsDatabase};
 use claimlock_common::shutdown::stop_on_signals;
@@ -353,6 +353,18 @@ async fn serve(
     }
     let refuses_possible_loss = settings.refuse_claims_after_possible_data_loss;
     let refuses = settings.refuse_claims_after_data_loss;
+    let (has_claims, has_locks) = (
+        settings.ledger.url.is_none(),
+        settings.lock_quorum.is_none(),
+    );
+    if has_claims || has_locks {
+        store.protect(Protection {
+            claims: has_claims && refuses,
+            // The clients' test servers have both settings, and a test may flush the store.
+            locks: has_locks && (refuses || !settings.exit_on_stdin_close),
+            is_shared: settings.redis_url.is_some(),
+        });
+    }
     let ledger = ledger::settings(settings, &limits)
         .map(|settings| Ledger::open(settings, encryptor, metrics.clone()))
         .transpose()?;

@@ -31,7 +31,8 @@ pub(crate) struct Endpoint {
     pub(crate) hosts: Vec<(String, u16)>,
     /// An ordinary URL with the first host and the data nodes' options. Not yet validated.
     pub(crate) node_url: String,
-    pub(crate) replica_acks: u8,
+    /// `None` follows the replicas that are online.
+    pub(crate) replica_acks: Option<u8>,
     pub(crate) sentinel_user: Option<String>,
     pub(crate) sentinel_password: Option<String>,
     pub(crate) sentinel_password_file: Option<PathBuf>,
@@ -101,7 +102,7 @@ impl Endpoint {
         match (name, &self.discovery) {
             (REPLICA_ACKS, _) => {
                 let invalid = "has an invalid replica_acks; expected 0 to 255";
-                self.replica_acks = value.parse().map_err(|_| invalid)?;
+                self.replica_acks = Some(value.parse().map_err(|_| invalid)?);
             }
             (SENTINEL_USER, Discovery::Sentinel(_)) => self.sentinel_user = Some(value),
             (SENTINEL_PASSWORD, Discovery::Sentinel(_)) => {

@@ -17,6 +17,7 @@ mod eviction;
 #[allow(unreachable_pub, reason = "exported only to the fuzzers")]
 pub(crate) mod fuzzing;
 pub(crate) mod health;
+mod history;
 pub(crate) mod keys;
 mod leases;
 mod liveness;
@@ -52,6 +53,7 @@ use claimlock_domain::limits::MaxRetention;
 pub(crate) use claims::trace_ended;
 use connector::Connector;
 pub(crate) use connector::{BadUrl, ConnectOptions};
+pub(crate) use history::{PauseCount, Protection};
 use keys::InstanceId;
 pub(crate) use leases::{LeaseStatus, StreamRequest};
 pub(crate) use lock_store::LockStore;
@@ -113,6 +115,7 @@ pub(crate) struct StoreInner {
     /// Whether a ledger has the claims.
     is_cache: AtomicBool,
     pub(crate) losses: watch::Sender<KnownLosses>,
+    history: history::History,
     /// The cap on the lifetime of the ledger's cache entries.
     cache_ttl: OnceLock<Millis>,
     /// When Redis last deferred a call, for example because its slot was migrating.
@@ -186,6 +189,7 @@ impl Store {
             assumes_noeviction: AtomicBool::new(false),
             is_cache: AtomicBool::new(false),
             losses: watch::Sender::default(),
+            history: history::History::default(),
             cache_ttl: OnceLock::new(),
             last_deferral: Mutex::default(),
             encryptor,

@@ -33,7 +33,7 @@ for binary in "$1" "$2"; do
     "$1" bench lock --in-flight 8 --count 200 --duration 10m --endpoint "$endpoint" >/dev/null
     for workload in "${workloads[@]}"; do
         read -ra arguments <<<"${workload#*|}"
-        redis-cli -s "$dir/redis.sock" FLUSHALL >/dev/null
+        redis-cli -s "$dir/redis.sock" --eval "$(dirname "$0")/delete-data.lua" >/dev/null
         callgrind_control --zero "${pid[redis]}" "${pid[server]}" >/dev/null 2>&1
         rounds=$("$1" bench "${arguments[@]}" --warm-up 0s --duration 10m --endpoint "$endpoint" -o json | jq .done)
         callgrind_control --dump "${pid[redis]}" "${pid[server]}" >/dev/null 2>&1

@@ -202,7 +202,7 @@ fi
 
 # What one measurement leaves behind is not to slow down the next.
 empty() {
-  redis FLUSHALL >/dev/null
+  redis --eval benches/compare/delete-data.lua >/dev/null
   redis CONFIG SET appendonly no >/dev/null
   redis CONFIG SET appendonly yes >/dev/null
   soon is_rewritten

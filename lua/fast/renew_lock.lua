@@ -12,4 +12,4 @@ if owner ~= '' and (tonumber(requested_at) > h[OWNED_AT] or now < h[OWNED_AT]) t
 end
 h[LEASE_END] = math.max(h[LEASE_END], now + (lease == '' and h[LEASE] or lease * 1000))
 save_exclusive(offset, token, h, h[LEASE_END], math.max(h[HOLD_UNTIL], h[LEASE_END] + h[DELAY]), memory)
-return {now, 'renewed', h[LEASE_END], h[FENCE]}
+return {now, 'renewed', h[LEASE_END], h[FENCE], h[HOLD_UNTIL], h[DELAY], h[MODE], h[LIMIT]}

@@ -63,7 +63,7 @@ impl Members {
                 false => problem(&why),
             })?;
             let endpoint = url.endpoint();
-            if endpoint.discovery != Discovery::Direct || endpoint.replica_acks > 0 {
+            if endpoint.discovery != Discovery::Direct || endpoint.replica_acks > Some(0) {
                 return Err(problem(
                     "must name one primary, without Sentinel, Cluster or replica_acks",
                 ));

@@ -127,9 +127,9 @@ const REPLICA_ACKS: Setting = Setting::new(
     "redis-replica-acks",
     "COUNT",
     "Redis replicas that must acknowledge the state behind each response. With fewer, requests \
-     fail with NOT_REPLICATED",
+     fail with NOT_REPLICATED. If unset, a replica is awaited only while it keeps up; 0 never waits",
 )
-.if_unset("0")
+.if_unset("one if online; on Sentinel, all that are")
 .range("0", "255");
 
 pub(super) const ASSUME_NOEVICTION: Setting = Setting::switch(

@@ -64,7 +64,7 @@ pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) 
     };
     warn(empty(&["config"]), EMPTY_PATH);
     if let Some(url) = &settings.redis_url {
-        if url.endpoint().replica_acks == 0 {
+        if url.endpoint().replica_acks.is_none() {
             warn(empty(&["redis-replica-acks"]), EMPTY);
         }
         if settings.embedded_fsync == Fsync::Always {

@@ -266,10 +266,14 @@ impl ClaimTask {
 
     async fn attempt(&self, subscribe: bool, limit: Instant) -> Result<ClaimOutcome, Failure> {
         let (claims, claim, nonce) = (&self.claims, &self.claim, &self.nonce);
-        if self.refuses_after_loss {
-            return boxed(|| claims.claim_unless_lost(claim, nonce, subscribe, limit)).await;
+        match self.refuses_after_loss {
+            true => {
+                claims
+                    .claim_unless_lost(claim, nonce, subscribe, limit)
+                    .await
+            }
+            false => claims.claim(claim, nonce, subscribe, limit).await,
         }
-        claims.claim(claim, nonce, subscribe, limit).await
     }
 
     /// Attempts are boxed, so that an idle waiter holds no memory for them.

@@ -95,6 +95,7 @@ impl Coordinator {
         if self.claims.redis().seems_up() {
             let limit = limit.min(Instant::now() + EXIT_TIMEOUT);
             drop(self.claims.list_losses(limit).await);
+            self.claims.redis().leave(limit).await;
         }
     }
 

@@ -35,11 +35,7 @@ pub(crate) async fn sync_data_losses(
             [in_redis.unwrap_or_default(), stored].concat()
         }
     };
-    store.losses.send_if_modified(|known| {
-        let before = (known.is_loaded, known.open().count());
-        known.merge(&sent, stored);
-        before != (known.is_loaded, known.open().count())
-    });
+    store.learn_data_losses(&sent, stored);
     let mut open = Vec::from_iter(store.losses.borrow().open().cloned());
     open.sort_by_key(|loss| loss.detected_ms);
     Ok(open)

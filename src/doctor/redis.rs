@@ -94,7 +94,7 @@ pub(crate) struct Deployment {
     /// By address, as are `primaries`.
     pub(crate) seed_errors: Vec<(String, SeedError)>,
     pub(crate) primaries: Vec<(String, Result<Primary, Unreachable>)>,
-    pub(crate) replica_acks: u8,
+    pub(crate) replica_acks: Option<u8>,
     /// Set if the seeds are Sentinels.
     pub(crate) sentinel_acl: Option<String>,
 }
@@ -106,6 +106,8 @@ pub(crate) struct Primary {
     pub(crate) replicas: Option<usize>,
     /// `None` if acknowledgements are not configured, or an earlier check failed.
     pub(crate) acks: Option<Result<(), AckError>>,
+    /// Why WAIT is unavailable, if the default acknowledgements would use it.
+    pub(crate) wait_refusal: Option<String>,
     /// `None` outside a cluster.
     pub(crate) requires_full_coverage: Option<ProbeResult<bool>>,
     pub(crate) sharding: Sharding,
@@ -184,6 +186,10 @@ async fn examine_primary(
         scripts: Scripts::NotRun,
     };
     let replicas = replication::count_replicas(&mut probe).await;
+    let mut wait_refusal = None;
+    if probe.connector.endpoint().replica_acks.is_none() && replicas > Some(0) {
+        wait_refusal = replication::wait_refusal(&mut probe).await;
+    }
     let cluster_key = shard.is_cluster().then_some(key.as_str());
     let found = probe.with_timeout(async |c| Capabilities::probe(c, cluster_key).await);
     // The other checks report why a probe was inconclusive.
@@ -202,6 +208,7 @@ async fn examine_primary(
         diagnostics,
         replicas,
         acks,
+        wait_refusal,
         requires_full_coverage,
         sharding: found.sharding,
     })

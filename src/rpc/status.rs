@@ -141,7 +141,12 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
     static LOG_LIMIT: LogThrottle = flood_throttle();
     const TIMEOUT: &str = " or timed out";
     let (message, detail, reason) = match (cause.kind(), tier) {
-        (CauseKind::DataLoss, _) => return data_loss(),
+        (CauseKind::DataLoss, _) => return data_loss(cause.for_log()),
+        (CauseKind::Paused, _) => (
+            "new grants are paused",
+            " while the servers check the store for lost data, as after a restart or failover",
+            "OVERLOADED",
+        ),
         (CauseKind::NotReplicated, _) => ("replication failed", TIMEOUT, "NOT_REPLICATED"),
         (CauseKind::Full, _) => (
             "store is full",
@@ -186,11 +191,10 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
 
 /// Released clients fail open on most codes, including DATA_LOSS and FAILED_PRECONDITION. With a
 /// retry delay they would retry until a timeout, on which they fail open too.
-fn data_loss() -> Status {
+fn data_loss(explanation: &str) -> Status {
     status(
         Code::ResourceExhausted,
-        "new claims are refused until an operator acknowledges a data loss; see claimlock \
-         data-loss ls",
+        &format!("new claims are refused after a data loss: {explanation}"),
         "DATA_LOSS_UNACKNOWLEDGED",
         None,
     )

@@ -11,12 +11,15 @@
 //! call. With replica acknowledgements, the pipeline ends with WAIT, which blocks the connection,
 //! so only one is in flight. In both cases all scripts share one queue. Behind a sharding proxy,
 //! each call also has its own `EVALSHA`.
+//!
+//! A batch that may write claims or locks also increments a sequence (see `history.rs`).
 
 use super::arguments::Arguments;
 use super::commands::{is_redirect, query_all, server_error, unexpected_reply};
+use super::history::sequence::{self, Position};
 use super::keys::{self, Keys};
 use super::liveness::Liveness;
-use super::replication::{Acks, not_replicated};
+use super::replication::{Acks, BARRIER, Replicas, not_replicated};
 use super::scripts::{Lua, NAMES, Retry};
 use super::sharding::{Sharding, is_cross_slot};
 use super::topology::dialer::Dialer;
@@ -52,7 +55,18 @@ pub(super) struct Call {
     pub(super) deadline: Instant,
 }
 
-pub(super) type CallResult = Result<Value, RedisError>;
+type CallResult = Result<Value, RedisError>;
+
+/// What the commands after a batch's scripts have shown.
+#[derive(Clone)]
+pub(super) struct Proof {
+    /// The sequence after the batch. `None` if it was not incremented, or needs a check.
+    pub(super) position: RedisResult<Option<Position>>,
+    /// Whether a replica that is awaited by default did not acknowledge the batch.
+    pub(super) lacks_ack: bool,
+}
+
+type Response = RedisResult<(Value, Proof)>;
 
 /// Batches the script calls of one connection. Cheap to clone.
 #[derive(Clone)]
@@ -61,7 +75,8 @@ pub(super) struct Batcher {
     /// Maximum calls per `EVALSHA`. Redis is blocked while it runs one.
     calls_per_command: usize,
     is_cluster: bool,
-    acks: Option<Acks>,
+    /// Set if batches end with WAIT.
+    replicas: Option<Arc<Replicas>>,
     /// One per script, indexed by `Lua::index`, or one for all.
     queues: Arc<[Mutex<Queue>]>,
     liveness: Liveness,
@@ -86,7 +101,7 @@ struct Queue {
 
 struct PendingCall {
     call: Call,
-    response: oneshot::Sender<CallResult>,
+    response: oneshot::Sender<Response>,
 }
 
 impl PendingCall {
@@ -102,28 +117,29 @@ impl Batcher {
         liveness: Liveness,
         max_calls: usize,
         dialer: &Dialer,
-        acks: Option<Acks>,
+        replicas: Option<Arc<Replicas>>,
     ) -> Self {
         let is_cluster = dialer.is_cluster;
-        let queues = if is_cluster || acks.is_some() {
-            1
-        } else {
-            NAMES.len()
-        };
+        let waits = replicas.is_some();
+        let queues = if is_cluster || waits { 1 } else { NAMES.len() };
         let queue = || Queue {
             pending: VecDeque::new(),
             bytes: 0,
             senders: 0,
             in_flight: 0,
-            max_senders: acks.map_or(usize::MAX, |_| 1),
-            max_calls: acks.map_or(max_calls, |_| MAX_ACKNOWLEDGED_CALLS),
+            max_senders: if waits { 1 } else { usize::MAX },
+            max_calls: if waits {
+                MAX_ACKNOWLEDGED_CALLS
+            } else {
+                max_calls
+            },
             is_busy: false,
         };
         Self {
             connection,
             calls_per_command: if is_cluster { 1 } else { max_calls },
             is_cluster,
-            acks,
+            replicas,
             queues: (0..queues).map(|_| Mutex::new(queue())).collect(),
             liveness,
             signals: dialer.signals.clone(),
@@ -131,7 +147,7 @@ impl Batcher {
     }
 
     /// Queues a call. Dropping the receiver does not cancel it.
-    pub(super) fn submit(&self, call: Call) -> oneshot::Receiver<CallResult> {
+    pub(super) fn submit(&self, call: Call) -> oneshot::Receiver<Response> {
         let (sender, response) = oneshot::channel();
         let index = call.script.index % self.queues.len();
         let pending = PendingCall {
@@ -184,9 +200,14 @@ impl Batcher {
         }
         let liveness = self.liveness.clone();
         let results = liveness.guard(self.execute(&batch));
-        let results = match tokio::time::timeout_at(deadline.into(), results).await {
+        let (results, proof) = match tokio::time::timeout_at(deadline.into(), results).await {
             Ok(Ok(results)) => results,
-            Ok(Err(error)) => vec![Some(Err(error)); batch.len()],
+            Ok(Err(error)) => {
+                for pending in batch {
+                    drop(pending.response.send(Err(error.clone())));
+                }
+                return Vec::new();
+            }
             // This was the latest deadline in the batch, so every caller has timed out.
             Err(_) => return Vec::new(),
         };
@@ -194,7 +215,7 @@ impl Batcher {
         for (pending, result) in batch.into_iter().zip(results) {
             match result {
                 // The caller may have been cancelled.
-                Some(result) => drop(pending.response.send(result)),
+                Some(result) => drop(pending.response.send(result.map(|it| (it, proof.clone())))),
                 None => rest.push(pending),
             }
         }
@@ -203,7 +224,10 @@ impl Batcher {
 
     /// Returns each call's result, or `None` if its script was not loaded, used up its time
     /// budget on earlier calls, or was refused because its keys span shards.
-    async fn execute(&mut self, batch: &[PendingCall]) -> RedisResult<Vec<Option<CallResult>>> {
+    async fn execute(
+        &mut self,
+        batch: &[PendingCall],
+    ) -> RedisResult<(Vec<Option<CallResult>>, Proof)> {
         let sharding = match self.signals.sharding.get() {
             Sharding::None if self.calls_per_command == 1 => Sharding::BySlot,
             detected => detected,
@@ -221,7 +245,13 @@ impl Batcher {
         for calls in &commands {
             pipeline.add_command(self.evalsha(calls, has_index(calls[0].call.script)));
         }
-        if let Some(acks) = self.acks {
+        let writes = batch.iter().any(|it| it.call.script.writes().is_some());
+        let position = writes.then(|| self.liveness.position()).flatten();
+        if let Some(position) = &position {
+            position.append(&mut pipeline);
+        }
+        let acks = self.replicas.as_ref().and_then(|replicas| replicas.acks());
+        if let Some(acks) = acks {
             acks.append(&mut pipeline, batch[0].call.keys.tag());
         }
         let sent = Instant::now();
@@ -262,12 +292,33 @@ impl Batcher {
             };
             results.resize(end, error.map(Err));
         }
-        if let Some(acks) = self.acks {
-            let confirmed = acks.check([next_reply(), next_reply()]);
-            self.withhold_unconfirmed(acks, confirmed, batch, &mut results)
-                .await;
+        let position = position.map_or(Ok(None), |before| before.advance(next_reply()));
+        if (position.as_ref()).is_err_and(|error| error.code() == Some("NOSCRIPT")) {
+            sequence::SCRIPT.load_async(&mut self.connection).await?;
         }
-        Ok(results)
+        let mut lacks_ack = false;
+        if let (Some(acks), Some(replicas)) = (acks, &self.replicas) {
+            let replies = [next_reply(), next_reply()];
+            if replicas.is_configured {
+                self.withhold_unconfirmed(acks, acks.check(replies), batch, &mut results)
+                    .await;
+            } else {
+                let needs_script =
+                    (replies[0].as_ref()).is_err_and(|e| e.code() == Some("NOSCRIPT"));
+                let has_result = results.iter().any(|it| matches!(it, Some(Ok(_))));
+                lacks_ack = has_result && !acks.check_default(replies, replicas);
+                if needs_script {
+                    BARRIER.load_async(&mut self.connection).await?;
+                }
+            }
+        }
+        Ok((
+            results,
+            Proof {
+                position,
+                lacks_ack,
+            },
+        ))
     }
 
     /// Replaces the successful results with errors, unless the replicas acknowledge them.

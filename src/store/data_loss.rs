@@ -20,6 +20,15 @@ impl Store {
         (self.losses).send_modify(|known| known.add_once(self.role(), &loss.evidence));
     }
 
+    /// Applies the records that the stores returned for `sent`.
+    pub(crate) fn learn_data_losses(&self, sent: &[DataLoss], stored: Vec<DataLoss>) {
+        self.losses.send_if_modified(|known| {
+            let before = (known.is_loaded, known.open().count());
+            known.merge(sent, stored);
+            before != (known.is_loaded, known.open().count())
+        });
+    }
+
     /// Stores `losses`, and returns all unexpired records.
     pub(crate) async fn merge_data_losses(
         &self,

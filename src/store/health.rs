@@ -52,11 +52,12 @@ impl Store {
         let (sender, mut results) = mpsc::channel(1);
         let mut layouts = self.topology.watch_layout();
         let mut monitors: Vec<Monitor> = Vec::new();
-        let mut log = HealthLog::default();
+        let (mut log, mut is_starting) = (HealthLog::default(), true);
         while !up.is_closed() {
-            self.update_monitors(&mut monitors, &sender);
+            self.update_monitors(&mut monitors, &sender, is_starting);
             if let Some(health) = self.overall_health(&monitors) {
                 let is_up = health.is_ok();
+                is_starting &= !is_up;
                 log_change(&health, &mut log);
                 let can_cache = monitors
                     .iter()
@@ -85,6 +86,7 @@ impl Store {
         &self,
         monitors: &mut Vec<Monitor>,
         results: &mpsc::Sender<(Arc<Node>, Health)>,
+        is_starting: bool,
     ) {
         let nodes = &self.topology.layout().nodes;
         let has_left = |m: &mut Monitor| !nodes.iter().any(|node| Arc::ptr_eq(node, &m.node));
@@ -94,9 +96,17 @@ impl Store {
         }
         for node in nodes {
             if !monitors.iter().any(|m| Arc::ptr_eq(node, &m.node)) {
-                let task = tokio::spawn(self.clone().monitor(node.clone(), results.clone()));
+                let (store, node, results) = (self.clone(), node.clone(), results.clone());
+                let monitored = node.clone();
+                let task = tokio::spawn(async move {
+                    tokio::select! {
+                        () = store.monitor(&monitored, results, is_starting) => {}
+                        () = store.end_pauses(&monitored) => {}
+                        () = store.confirm_primary(&monitored) => {}
+                    }
+                });
                 monitors.push(Monitor {
-                    node: node.clone(),
+                    node,
                     health: None,
                     _task: AbortOnDropHandle::new(task),
                 });
@@ -116,7 +126,7 @@ impl Store {
     }
 
     fn record(&self, monitor: &mut Monitor, health: Health) {
-        if let Some(primary) = shard_name(&monitor.node) {
+        if let Some(primary) = monitor.node.shard_name() {
             match (&monitor.health, &health) {
                 (None | Some(Ok(())), Err(cause)) => {
                     tracing::warn!(target: WATCH_LOG_TARGET, primary, cause, "redis shard is unavailable");
@@ -134,17 +144,22 @@ impl Store {
         monitor.health = Some(health);
     }
 
-    async fn monitor(self, node: Arc<Node>, results: mpsc::Sender<(Arc<Node>, Health)>) {
+    async fn monitor(
+        &self,
+        node: &Arc<Node>,
+        results: mpsc::Sender<(Arc<Node>, Health)>,
+        mut is_starting: bool,
+    ) {
         let mut was_up = false;
         let is_vouched = self.assumes_noeviction.load(Ordering::Relaxed);
-        let mut memory = MemoryMonitor::new(self.metrics.clone(), shard_name(&node), is_vouched);
+        let mut memory = MemoryMonitor::new(self.metrics.clone(), node.shard_name(), is_vouched);
         loop {
             let deadline = Instant::now() + self.timeout();
             // A test write may end with WAIT, which must not block cache traffic.
             let write = node.needs_write_check.load(Ordering::Relaxed);
             let result = match node.connection(write, deadline).await {
                 Ok(Some(conn)) => self
-                    .check(&node, &conn, write, deadline)
+                    .check(node, &conn, write, deadline)
                     .await
                     .map(|()| conn),
                 Ok(None) => return,
@@ -156,8 +171,8 @@ impl Store {
             };
             let suitability = match &result {
                 Ok(conn) => {
-                    let eviction = self.check_memory(&node, conn, &mut memory).await;
-                    self.check_capabilities(&node, conn).await.and(eviction)
+                    let eviction = self.check_memory(node, conn, &mut memory).await;
+                    self.check_capabilities(node, conn).await.and(eviction)
                 }
                 Err(_) => Ok(()),
             };
@@ -170,10 +185,13 @@ impl Store {
                 Err(None) => State::Unreachable,
             });
             if !was_up && let Ok(conn) = &result {
-                warnings::log(&mut conn.connection.clone(), shard_name(&node).as_deref()).await;
+                warnings::log(&mut conn.connection.clone(), node.shard_name().as_deref()).await;
             }
             was_up = result.is_ok();
             let health = result.map_err(|error| error.to_string()).and(suitability);
+            if health.is_ok() && std::mem::take(&mut is_starting) {
+                self.wait_out_first_pauses().await;
+            }
             if results.send((node.clone(), health)).await.is_err() {
                 return;
             }
@@ -193,18 +211,24 @@ impl Store {
         write: bool,
         deadline: Instant,
     ) -> RedisResult<()> {
-        let check = conn.liveness.guard(async {
-            check_role_and_clock(conn)
-                .await
-                .inspect_err(|_| conn.liveness.report_broken())?;
-            // Before the test write, so that a wait for replicas also covers a new marker.
-            match self.check_markers(node, &mut conn.connection.clone()).await {
-                Err(error) if error.is_io_error() => return Err(error),
-                Err(cause) => {
-                    tracing::debug!(target: WATCH_LOG_TARGET, %cause, "cannot write the data loss marker");
-                }
-                Ok(()) => {}
-            }
+        let role = async {
+            let checked = check_role_and_clock(conn).await;
+            checked.inspect_err(|_| conn.liveness.report_broken())
+        };
+        step(conn, deadline, role).await?;
+        // Before the test write, so that a wait for replicas also covers a new marker.
+        let history = async {
+            let history = async {
+                self.check_history(node, conn).await?;
+                self.stay_listed(node, conn).await
+            };
+            tokio::join!(history, self.check_replicas(node, conn)).0
+        };
+        // It takes several round trips, and no grant is delivered without it, so it cannot fail a check.
+        if let Err(cause) = step(conn, Instant::now() + self.timeout(), history).await {
+            tracing::debug!(target: WATCH_LOG_TARGET, %cause, "cannot check for lost data");
+        }
+        let keyspace = async {
             match self
                 .check_keyspace(node, &mut conn.connection.clone(), write)
                 .await
@@ -213,16 +237,19 @@ impl Store {
                 Err(error) if is_redirect(&error) => Ok(()),
                 result => result,
             }
-        });
-        let Ok(result) = tokio::time::timeout_at(deadline.into(), check).await else {
-            return Err(commands::timeout_error());
         };
-        result.inspect_err(|error| {
-            // After a failover, the address may point to another server.
-            if error.is_io_error() || error.code() == Some("READONLY") {
-                conn.liveness.report(error);
-            }
-        })
+        step(conn, Instant::now() + self.timeout(), keyspace).await
+    }
+
+    async fn check_replicas(&self, node: &Node, conn: &Connection) {
+        // Without a run ID, INFO is not available.
+        let is_needed = self.protection().is_some() && conn.server().run_id().is_some();
+        if is_needed
+            && !node.replicas.is_configured
+            && let Ok(info) = (conn.query::<String>(redis::cmd("INFO").arg("replication"))).await
+        {
+            node.replicas.observe(&info);
+        }
     }
 
     /// If Redis does not respond, the last result still applies.
@@ -278,7 +305,7 @@ impl Store {
                 }
                 result => result?,
             }
-            if let Some(acks) = node.acks {
+            if let Some(acks) = node.replicas.acks().filter(|_| node.replicas.is_configured) {
                 acks.confirm(connection, &key).await?;
             }
             node.needs_write_check.store(false, Ordering::Relaxed);
@@ -290,8 +317,22 @@ impl Store {
     }
 }
 
-fn shard_name(node: &Node) -> Option<String> {
-    node.dialer.is_cluster.then(|| node.address().to_string())
+/// Runs one part of a health check.
+async fn step(
+    conn: &Connection,
+    deadline: Instant,
+    check: impl Future<Output = RedisResult<()>>,
+) -> RedisResult<()> {
+    let check = conn.liveness.guard(check);
+    let Ok(result) = tokio::time::timeout_at(deadline.into(), check).await else {
+        return Err(commands::timeout_error());
+    };
+    result.inspect_err(|error| {
+        // After a failover, the address may point to another server.
+        if error.is_io_error() || error.code() == Some("READONLY") {
+            conn.liveness.report(error);
+        }
+    })
 }
 
 fn log_change(health: &Health, log: &mut HealthLog) {

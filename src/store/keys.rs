@@ -25,6 +25,8 @@
 //! cl:m{number}                 data loss marker of a primary
 //! cl:m:id                      exists if the ledger with this ID or incarnation was checked against this Redis
 //! cl:m:losses                  records of data loss
+//! cl:s{number}:instance        an instance's sequence on a primary
+//! cl:i{number}                 the instances, and which run of a primary each has checked
 //! cl:q                         a quorum member's marker
 //! cl:probe, cl:probe{number}   test write
 //! any prefix and tag + :b      replication barrier; exists only within that script
@@ -58,6 +60,7 @@ pub(super) const SLOT_INDEXES: &str = "cl:u{*}";
 
 pub(super) const CLAIM: &str = "cl:c:{";
 const LOCK: &str = "cl:l:{";
+const LOCK_SUFFIXES: &[&str] = &[":h", ":e", ":m", ":s", ":l", ":q", ":w", ":d"];
 const LOCK_ENDS: &str = "}:e";
 const QUORUM_GRANT: &str = "}:g";
 /// The prefix of every channel.
@@ -147,8 +150,15 @@ fn tagged<const PARTS: usize>(start: &str, parts: [&str; PARTS]) -> String {
 pub(crate) fn lock(id: &LockId) -> Keys {
     Keys {
         tag: tagged(LOCK, [id.tenant.as_str(), id.resource.as_str()]),
-        suffixes: &[":h", ":e", ":m", ":s", ":l", ":q", ":w", ":d"],
+        suffixes: LOCK_SUFFIXES,
     }
+}
+
+/// Splits a text that starts with the [`Keys::tag`] of a lock into its keys and the rest.
+pub(super) fn split_lock(text: &str) -> (Keys, &str) {
+    let (tag, rest) = text.split_at(text.find('}').map_or(0, |end| end + 1));
+    let (tag, suffixes) = (tag.to_owned(), LOCK_SUFFIXES);
+    (Keys { tag, suffixes }, rest)
 }
 
 /// The key of the quorum's lock scripts.
@@ -190,6 +200,16 @@ pub(crate) fn probe(number: u32) -> String {
 /// A data loss marker whose cluster slot depends on `number`.
 pub(super) fn data_marker(number: u32) -> String {
     format!("cl:m{{{number}}}")
+}
+
+/// An instance's sequence, whose cluster slot depends on `number`.
+pub(super) fn sequence(number: u32, instance: &InstanceId) -> String {
+    format!("cl:s{{{number}}}:{}", instance.as_str())
+}
+
+/// A list of the instances, whose cluster slot depends on `number`.
+pub(super) fn instances(number: u32) -> String {
+    format!("cl:i{{{number}}}")
 }
 
 /// Shows that the ledger with this ID was set up on this Redis.

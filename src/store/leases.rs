@@ -193,6 +193,9 @@ impl Store {
                 }
             })
             .await?;
+        if let (LeaseName::Lock(_, token), "ended") = (lease, reply.kind.as_str()) {
+            self.history.held_locks.end(&keys, token, false);
+        }
         match reply.kind.as_str() {
             "ended" | "kept" => Ok(()),
             _ => Err(reply.unexpected_kind()),

@@ -4,6 +4,7 @@
 //! but worsens the second: handshakes add load, and requests fail and are retried meanwhile. So
 //! waiting requests trigger a cheap probe, and the connection is kept if the probe gets a response.
 
+use super::history::sequence::{Position, Round};
 use super::topology::server::Server;
 use crate::store::connector::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, RedisResult};
@@ -78,6 +79,20 @@ impl Liveness {
 
     pub(super) fn is_broken(&self) -> bool {
         self.generation != self.server.generation.load(Ordering::Relaxed)
+    }
+
+    /// Where the server's sequence is, or `None` if this connection must check it first.
+    pub(super) fn position(&self) -> Option<Position> {
+        let sequence = self.server.sequence.lock().expect("mutex poisoned");
+        let checked = sequence.as_ref().filter(|(_, by)| *by >= self.generation);
+        checked?.0.position()
+    }
+
+    /// Records that this connection has checked the sequence.
+    pub(super) fn use_sequence(&self, round: Round) {
+        let mut sequence = self.server.sequence.lock().expect("mutex poisoned");
+        let earlier = sequence.as_ref().map_or(0, |(_, by)| *by);
+        *sequence = Some((round, earlier.max(self.generation)));
     }
 
     /// Runs a request, unless the connection is dead or dies meanwhile.

@@ -1,11 +1,15 @@
 //! Lock operations: encodes script arguments and decodes replies.
 
+use super::history::Hold;
+use super::history::sequence::Data;
+use super::keys::Keys;
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
 use super::topology::node::Node;
 use super::{Store, keys, lock_traces, scripts};
 use crate::admission::Admission;
 use claimlock_common::trace;
+use claimlock_domain::duration::Millis;
 use claimlock_domain::failure::{Failure, InvalidValue};
 use claimlock_domain::lease::{LossReason, RenewOutcome};
 use claimlock_domain::lock::{
@@ -116,9 +120,42 @@ impl Store {
         earlier_wait: &OnceLock<Duration>,
         deadline: Instant,
     ) -> Result<Attempt, Failure> {
-        let keys = keys::lock(&request.id);
+        let keys = &keys::lock(&request.id);
+        loop {
+            let since = self.pause_count();
+            if self.require_no_pause(keys, Data::LOCKS, since).is_err() {
+                Box::pin(self.wait_out_pause(keys, Data::LOCKS, deadline)).await?;
+            }
+            let attempt = self.run_acquire(keys, request, nonce, policy, earlier_wait, deadline);
+            let failure = match attempt.await {
+                // Only now, because the blocks of a later pause will include this grant.
+                Ok(Attempt::Ended(AcquireOutcome::Acquired(_)))
+                    if let Err(failure) = self.require_no_pause(keys, Data::LOCKS, since) =>
+                {
+                    failure.in_doubt()
+                }
+                Err(failure) if failure.is_paused() => failure,
+                result => return result,
+            };
+            // Redis may have granted it only because it has lost the holder.
+            if failure.is_in_doubt() {
+                let undo = self.undo_lock(&request.id, &request.token, nonce, deadline);
+                Box::pin(undo).await.map_err(|_| failure)?;
+            }
+        }
+    }
+
+    async fn run_acquire(
+        &self,
+        keys: &Keys,
+        request: &AcquireLock,
+        nonce: &Nonce,
+        policy: QueuePolicy,
+        earlier_wait: &OnceLock<Duration>,
+        deadline: Instant,
+    ) -> Result<Attempt, Failure> {
         let run = || {
-            self.run_with_clock(&scripts::ACQUIRE_LOCK, &keys, deadline, |call, clock| {
+            self.run_with_clock(&scripts::ACQUIRE_LOCK, keys, deadline, |call, clock| {
                 call.arg(request.token.as_str())
                     .arg(nonce.as_bytes())
                     .arg(request.holder.as_str())
@@ -154,6 +191,16 @@ impl Store {
                 let fencing_token = reply.fields().integer()?;
                 let lease_end = reply.fields().integer()?;
                 self.saw_fence(fencing_token);
+                let duration = |millis: Millis| Duration::from_millis(millis.get());
+                let hold = Hold {
+                    fencing_token,
+                    mode: request.mode,
+                    max_holders: request.max_holders,
+                    lease_end: reply.instant(lease_end),
+                    lock_delay: duration(request.lock_delay.millis()),
+                    hold_until: Instant::now() + duration(request.hold_at_least.millis()),
+                };
+                self.history.held_locks.insert(keys, &request.token, hold);
                 self.record_hold_times(reply.fields().nested()?)?;
                 if let Some(ticket) = reply.trailing_integer()? {
                     let _ = earlier_wait.set(reply.since(ticket));
@@ -269,9 +316,11 @@ impl Store {
             .admit(keys.tag(), |node| Some(&node.rollbacks), deadline, run)
             .await?;
         match reply.kind.as_str() {
-            "undone" | "kept" => Ok(()),
-            _ => Err(reply.unexpected_kind()),
+            "undone" => self.history.held_locks.remove(&keys, token),
+            "kept" => {}
+            _ => return Err(reply.unexpected_kind()),
         }
+        Ok(())
     }
 
     /// Renews a lock's lease. `stream_request` is set for renewals from a keep-alive stream.
@@ -281,19 +330,39 @@ impl Store {
         stream_request: Option<StreamRequest>,
         deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        let mut reply = self
-            .run_with_clock(
-                &scripts::RENEW_LOCK,
-                &keys::lock(&renewal.id),
-                deadline,
-                |call, clock| {
+        let keys = keys::lock(&renewal.id);
+        loop {
+            let since = self.pause_count();
+            let mut reply = self
+                .run_with_clock(&scripts::RENEW_LOCK, &keys, deadline, |call, clock| {
                     call.arg(renewal.token.as_str())
                         .arg(optional(renewal.lease.map(|lease| lease.millis())))
                         .arg(self.owner(stream_request, clock));
-                },
-            )
-            .await?;
-        renewed(&mut reply)
+                })
+                .await?;
+            let outcome = renewed(&mut reply)?;
+            let RenewOutcome::Renewed {
+                lease_left,
+                fencing_token,
+            } = outcome
+            else {
+                return Ok(outcome);
+            };
+            let hold_until = reply.fields().integer()?;
+            let hold = Hold {
+                fencing_token,
+                lease_end: Instant::now() + lease_left,
+                hold_until: reply.instant(hold_until),
+                lock_delay: reply.duration()?.unwrap_or_default(),
+                mode: mode(reply.fields())?,
+                max_holders: u32::try_from(reply.fields().integer()?).map_err(internal_error)?,
+            };
+            self.history.held_locks.insert(&keys, &renewal.token, hold);
+            // Otherwise the blocks may have been written without this renewal.
+            if since == self.pause_count() {
+                return Ok(outcome);
+            }
+        }
     }
 
     /// Releases a lock that is held with this token.
@@ -302,16 +371,13 @@ impl Store {
         release: &ReleaseLock,
         deadline: Instant,
     ) -> Result<ReleaseOutcome, Failure> {
+        let keys = keys::lock(&release.id);
         let mut reply = self
-            .run(
-                &scripts::RELEASE_LOCK,
-                &keys::lock(&release.id),
-                deadline,
-                |call| {
-                    call.arg(release.token.as_str());
-                },
-            )
+            .run(&scripts::RELEASE_LOCK, &keys, deadline, |call| {
+                call.arg(release.token.as_str());
+            })
             .await?;
+        self.history.held_locks.end(&keys, &release.token, true);
         match reply.kind.as_str() {
             "released" => {
                 let free_at = reply.fields().integer()?;

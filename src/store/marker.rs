@@ -6,6 +6,8 @@
 
 use super::commands::{self, is_out_of_memory, is_redirect};
 use super::connector::MultiplexedConnection;
+use super::pool::Connection;
+use super::retry::until;
 use super::topology::node::Node;
 use super::{Store, WATCH_LOG_TARGET, keys, memory, unavailable};
 use claimlock_domain::data_loss::{CACHE, REDIS};
@@ -40,11 +42,8 @@ impl Markers {
 
 impl Store {
     /// Reports a loss if a marker on `node` is gone or has changed, and creates one if it has none.
-    pub(super) async fn check_markers(
-        &self,
-        node: &Node,
-        connection: &mut MultiplexedConnection,
-    ) -> RedisResult<()> {
+    pub(super) async fn check_markers(&self, node: &Node, conn: &Connection) -> RedisResult<()> {
+        let connection = &mut conn.connection.clone();
         let markers = || self.topology.markers.0.lock().expect("mutex poisoned");
         let layout = self.topology.layout();
         let known = Vec::from_iter(
@@ -62,7 +61,8 @@ impl Store {
             }
         }
         let needs_marker = known.is_empty() || lost.is_some();
-        let Some(key) = needs_marker.then(|| layout.marker_key(node)).flatten() else {
+        let key = needs_marker.then(|| layout.first_key(node, keys::data_marker));
+        let Some(key) = key.flatten() else {
             return Ok(());
         };
         let new = get_or_create(connection, &key, TTL).await;
@@ -70,40 +70,32 @@ impl Store {
         let mut markers = markers();
         if let Some((_, old)) = lost.filter(|(key, old)| markers.get(*key) == Some(*old)) {
             markers.retain(|key, _| !layout.is_on(node, key));
-            let primary = layout.is_cluster.then(|| node.address().to_string());
             // Both values, because a restore brings back a marker that can then be lost again.
             let evidence = [old.as_slice(), new.as_deref().unwrap_or_default()].concat();
-            self.report_data_loss(primary.as_deref(), &evidence);
+            self.report_data_loss(node.shard_name().as_deref(), &evidence);
+            self.handle_total_loss(node, conn.server());
         }
         markers.entry(key).or_insert(new?);
         Ok(())
     }
 
-    /// Checks the primary of a claim, without waiting for its next health check.
-    pub(crate) async fn detect_loss_of(
-        &self,
-        id: &ClaimId,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        self.detect_loss_at(keys::claim(id).tag(), deadline).await
+    /// Checks the marker on the primary of a claim, without waiting for its next health check.
+    pub(crate) async fn detect_loss_of(&self, id: &ClaimId, deadline: Instant) {
+        let keys = keys::claim(id);
+        if let Ok((node, conn)) = self.topology.connection(keys.tag(), false, deadline).await {
+            drop(until(deadline, self.check_markers(&node, &conn)).await);
+        }
     }
 
-    /// The same for every primary that responds.
+    /// Checks the whole history of every primary that responds.
     pub(crate) async fn detect_losses(&self, deadline: Instant) {
         let layout = self.topology.layout();
-        let keys = Vec::from_iter(layout.nodes.iter().filter_map(|n| layout.marker_key(n)));
-        join_all(keys.iter().map(|key| self.detect_loss_at(key, deadline))).await;
-    }
-
-    async fn detect_loss_at(&self, key: &str, deadline: Instant) -> Result<(), Failure> {
-        let route = self.topology.connection(key, false, deadline).await;
-        let (node, pooled) = route.map_err(unavailable)?;
-        let mut connection = pooled.connection.clone();
-        let timeout = deadline.saturating_duration_since(Instant::now());
-        match commands::within(timeout, self.check_markers(&node, &mut connection)).await {
-            Err(error) if !is_redirect(&error) => Err(unavailable(error)),
-            _ => Ok(()),
-        }
+        let checks = layout.nodes.iter().map(|node| async move {
+            if let Ok(Some(conn)) = node.connection(false, deadline).await {
+                drop(until(deadline, self.check_history(node, &conn)).await);
+            }
+        });
+        join_all(checks).await;
     }
 
     /// What a loss of this Redis is recorded as.
@@ -137,8 +129,7 @@ impl Store {
         tracing::error!(
             target: WATCH_LOG_TARGET,
             primary,
-            "redis lost its data: it was flushed, restarted empty or replaced. Its locks, and its \
-             claims unless a ledger has them, can be granted again; see docs/backup.md"
+            "redis lost its data: it was flushed, restarted empty or replaced; see docs/backup.md"
         );
     }
 

@@ -9,7 +9,7 @@
 use super::batch::Batcher;
 use super::commands::{Hello, timeout_error};
 use super::liveness::Liveness;
-use super::replication::Acks;
+use super::replication::Replicas;
 use super::topology::dialer::Dialer;
 use super::topology::server::Server;
 use super::{StoreSettings, scripts};
@@ -75,7 +75,7 @@ impl Connection {
 /// connection type cannot carry our `Batcher` and `Liveness`.
 pub(super) struct Manager {
     dialer: Arc<Dialer>,
-    acks: Option<Acks>,
+    replicas: Option<Arc<Replicas>>,
     max_batch_size: usize,
     connect_timeout: Duration,
 }
@@ -98,7 +98,7 @@ impl bb8::ManageConnection for Manager {
                 liveness.clone(),
                 self.max_batch_size,
                 dialer,
-                self.acks,
+                self.replicas.clone(),
             );
             Ok(Arc::new(Connection {
                 connection,
@@ -135,7 +135,11 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(dialer: Arc<Dialer>, acks: Option<Acks>, settings: &StoreSettings) -> Self {
+    pub(super) fn new(
+        dialer: Arc<Dialer>,
+        replicas: Option<Arc<Replicas>>,
+        settings: &StoreSettings,
+    ) -> Self {
         let last_error = LastError::default();
         let pool = bb8::Pool::builder()
             .max_size(settings.connections)
@@ -147,7 +151,7 @@ impl Pool {
             .error_sink(Box::new(last_error.clone()))
             .build_unchecked(Manager {
                 dialer,
-                acks,
+                replicas,
                 max_batch_size: settings.batch_size,
                 connect_timeout: connect_timeout(settings),
             });

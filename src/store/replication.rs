@@ -1,15 +1,18 @@
 //! Waits until replicas have the state behind a response: a barrier write, then WAIT, on the
 //! connection that ran the scripts.
 
+mod replicas;
+
 use super::commands::{self, query_each};
 use super::keys;
 use redis::aio::MultiplexedConnection;
 use redis::{Pipeline, RedisError, RedisResult, Script, Value};
+pub(super) use replicas::Replicas;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 pub(super) const BARRIER_SOURCE: &str = include_str!("../../lua/replication/barrier.lua");
-static BARRIER: LazyLock<Script> = LazyLock::new(|| Script::new(BARRIER_SOURCE));
+pub(super) static BARRIER: LazyLock<Script> = LazyLock::new(|| Script::new(BARRIER_SOURCE));
 
 /// The error code of a call that ran but was not acknowledged by enough replicas.
 pub(super) const NOT_REPLICATED: &str = "NOTREPLICATED";
@@ -53,6 +56,25 @@ impl Acks {
                 "redis-replica-acks requires WAIT, which failed: {error}"
             ))),
         }
+    }
+
+    /// Like `check`, if the operator has not set a number. Returns whether nothing is missing.
+    pub(super) fn check_default(
+        self,
+        [barrier, wait]: [RedisResult<Value>; 2],
+        replicas: &Replicas,
+    ) -> bool {
+        let count = match commands::parse::<u64>(wait) {
+            Ok(count) if count >= u64::from(self.replicas) => return barrier.is_ok(),
+            Ok(count) => u8::try_from(count).unwrap_or(0),
+            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
+                replicas.record_refusal(&error);
+                return true;
+            }
+            Err(_) => 0,
+        };
+        replicas.record_miss(count);
+        false
     }
 
     /// Confirms everything that the connection has seen so far, in a round trip of its own.

@@ -2,7 +2,7 @@
 
 use claimlock_domain::failure::{Cause, Failure};
 use redis::Value;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A script reply, whose fields are consumed in order.
 #[derive(Debug)]
@@ -29,6 +29,19 @@ impl Reply {
     pub(super) fn with(rest: Fields) -> Self {
         let (now, kind) = (0, "renewed".to_owned());
         Self { now, kind, rest }
+    }
+
+    /// Whether the kind is one with which a script reports a write.
+    pub(super) fn is_write(&self) -> bool {
+        matches!(
+            &*self.kind,
+            "claimed" | "acquired" | "renewed" | "completed" | "recorded" | "resolved" | "blocked"
+        )
+    }
+
+    /// When a Redis timestamp will have been reached at the latest.
+    pub(super) fn instant(&self, at: i64) -> Instant {
+        Instant::now() + Duration::from_micros(micros_left(self.now, at))
     }
 
     /// The fields after the kind.

@@ -1,7 +1,8 @@
 //! Runs a script on the primary of its keys, with retries.
 
 use super::arguments::Arguments;
-use super::batch::Call;
+use super::batch::{Call, Proof};
+use super::commands;
 use super::errors::{Recovery, recovery_for};
 use super::keys::Keys;
 use super::pool::Connection;
@@ -15,7 +16,7 @@ use claimlock_common::trace;
 use claimlock_domain::clock;
 use claimlock_domain::clock::{Clock, RECOVERY_GRACE};
 use claimlock_domain::failure::{Cause, CauseKind, Failure};
-use redis::RedisError;
+use redis::{RedisError, RedisResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -75,6 +76,8 @@ impl Store {
         // After a `late` reply, use that reply's timestamp on the same server: it is more reliable
         // than the shared clock estimate, which other replies also update.
         let mut corrected = None;
+        let (pause_count, mut was_sent) = (self.pause_count(), false);
+        let writes = script.writes().filter(|_| self.protection().is_some());
         loop {
             let route = self
                 .topology
@@ -84,6 +87,25 @@ impl Store {
                 let keeps_keys = Box::pin(node.memory.require_noeviction(deadline));
                 keeps_keys.await.map_err(unavailable)?;
             }
+            let mut sequence = Ok(());
+            if writes.is_some() && conn.liveness.position().is_none() {
+                sequence = Box::pin(until(deadline, self.require_sequence(&node, &conn))).await?;
+            }
+            // A Redis that refuses writes still serves replays.
+            if let Err(error) = &sequence
+                && matches!(
+                    recovery_for(error),
+                    Recovery::Reconnect | Recovery::WaitAndRetry
+                )
+            {
+                Box::pin(self.recover(error, &node, &conn, deadline)).await?;
+                continue;
+            }
+            if let Some(data) = writes.filter(|_| script.grants()) {
+                let allowed = self.require_no_new_pause(&node, data, pause_count);
+                allowed.map_err(|it| if was_sent { it.in_doubt() } else { it })?;
+            }
+            was_sent = true;
             let clock = &conn.server().clock;
             let not_after = match &corrected {
                 Some((server, time)) if Arc::ptr_eq(server, &conn.liveness.server) => *time,
@@ -115,10 +137,18 @@ impl Store {
             }
             drop(span);
             let error = match response {
-                Ok(value) => {
+                Ok((value, proof)) => {
                     let reply = Reply::parse(value)?;
                     let received = Instant::now();
                     clock.observe(sent, received, reply.now);
+                    let Proof {
+                        position,
+                        lacks_ack,
+                    } = proof;
+                    let confirmed = match lacks_ack {
+                        true => Box::pin(until(deadline, confirmation(&node, &conn))).await?,
+                        false => Ok(()),
+                    };
                     match reply.kind.as_str() {
                         // The Redis clock jumped forward or the call was delayed. The deadline
                         // bounds the retries.
@@ -127,12 +157,22 @@ impl Store {
                             corrected = Some((conn.liveness.server.clone(), time));
                             continue;
                         }
+                        _ if let Err(error) = confirmed => error,
                         // A demoted primary still runs scripts that write nothing, on stale data.
                         // Holders stop working on this reply, so it cannot wait for a health check.
                         "lost" => match Box::pin(until(deadline, conn.require_primary())).await? {
                             Ok(()) => return Ok(reply),
                             Err(error) => error,
                         },
+                        _ if let Some(data) = writes.filter(|_| reply.is_write()) => {
+                            match sequence.and(position) {
+                                Ok(Some(position)) if position.report(data) => return Ok(reply),
+                                _ if script.retry == Retry::Unsafe => return Ok(reply),
+                                // The retry checks for a loss first.
+                                Ok(_) => continue,
+                                Err(error) => error,
+                            }
+                        }
                         _ => return Ok(reply),
                     }
                 }
@@ -217,6 +257,14 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// Waits until `node` is known to be the primary still, or to have been replaced.
+async fn confirmation(node: &Node, conn: &Connection) -> RedisResult<()> {
+    let confirmed = node.replicas.wait_for_confirmation();
+    let confirmed = conn.server().replaced.run_until_cancelled(confirmed).await;
+    confirmed.ok_or_else(|| commands::error("the primary changed"))?;
+    conn.require_primary().await
 }
 
 pub(super) async fn until<T>(

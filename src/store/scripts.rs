@@ -3,6 +3,7 @@
 use super::assembly::{CLAIMS, LOCKS, MEMBER, QUORUM};
 use super::commands::{self, query_all};
 use super::connector::MultiplexedConnection;
+use super::history::sequence::{self, Data};
 use super::keys;
 use super::replication::BARRIER_SOURCE;
 use super::topology::dialer::Dialer;
@@ -61,6 +62,14 @@ impl Lua {
     /// Whether the script can update the index of open claims.
     pub(super) fn updates_index(&self) -> bool {
         self.index <= ScriptId::INDEX_CLAIM as usize
+    }
+
+    /// What the script can write that a client then relies on. Losing the end of a grant is safe.
+    pub(super) fn writes(&self) -> Option<Data> {
+        use ScriptId::*;
+        let is_any = |ids: &[ScriptId]| ids.iter().any(|id| *id as usize == self.index);
+        let claims = is_any(&[CLAIM, RENEW_CLAIM, COMPLETE, RESOLVE_CLAIM]).then_some(Data::CLAIMS);
+        claims.or(is_any(&[ACQUIRE_LOCK, RENEW_LOCK, BLOCK_LOCK]).then_some(Data::LOCKS))
     }
 
     /// Whether the script can create a grant.
@@ -128,6 +137,7 @@ scripts! {
     LIST_WAITERS: LOCKS / "list_waiters", Safe;
     TRACE_LOCK: LOCKS / "trace_lock", Safe;
     FORCE_RELEASE_LOCK: LOCKS / "force_release_lock", Unsafe;
+    BLOCK_LOCK: LOCKS / "block_lock", Safe;
     QUORUM_RESERVE: QUORUM / "quorum_reserve" + fast, Safe;
     QUORUM_COMMIT: QUORUM / "quorum_commit" + fast, Safe;
     QUORUM_UNDO: QUORUM / "quorum_undo", Safe;
@@ -171,9 +181,11 @@ pub(super) async fn preload(
         Err(error)
     };
     server.scripts_loaded.get_or_try_init(|| load_all).await?;
-    let mut load_barrier = redis::cmd("SCRIPT");
-    load_barrier.arg("LOAD").arg(BARRIER_SOURCE);
-    load_barrier.exec_async(connection).await
+    let mut pipeline = redis::pipe();
+    for source in [BARRIER_SOURCE, sequence::SOURCE] {
+        pipeline.cmd("SCRIPT").arg("LOAD").arg(source);
+    }
+    pipeline.exec_async(connection).await
 }
 
 async fn require_version(

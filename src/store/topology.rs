@@ -8,6 +8,7 @@
 //! ignores configuration epochs, so it can return a deposed primary.
 
 pub(crate) mod cluster;
+mod confirmation;
 pub(super) mod cursor;
 pub(super) mod dialer;
 pub(super) mod node;
@@ -62,21 +63,30 @@ impl Layout {
         self.nodes.iter().find(|node| node.address() == address)
     }
 
-    /// A key for test writes on `node`. The slot is random, because any one may be migrating.
+    /// A key for test writes on `node`.
     pub(super) fn probe_key(&self, node: &Node) -> Option<String> {
-        let node = self.node_at(node.address())?;
-        if !self.is_cluster {
-            return Some(keys::PROBE.to_owned());
-        }
-        std::iter::repeat_with(|| keys::probe(rand::random()))
-            .find(|key| self.node_for(key).is_some_and(|n| Arc::ptr_eq(n, node)))
+        let key = self.random_key(node, keys::probe)?;
+        Some(match self.is_cluster {
+            true => key,
+            false => keys::PROBE.to_owned(),
+        })
     }
 
-    /// A key for the data loss marker of `node`. Instances with the same layout agree on it.
-    pub(super) fn marker_key(&self, node: &Node) -> Option<String> {
+    /// A key on `node`, from a hash tag. The slot is random, because any one may be migrating.
+    pub(super) fn random_key(&self, node: &Node, key: impl Fn(u32) -> String) -> Option<String> {
         self.node_at(node.address())?;
-        let mut candidates = (0..=u32::MAX).map(keys::data_marker);
-        candidates.find(|key| self.is_on(node, key))
+        std::iter::repeat_with(|| key(rand::random())).find(|key| self.is_on(node, key))
+    }
+
+    /// The same for a key on which instances with the same layout agree.
+    pub(super) fn first_key(&self, node: &Node, key: fn(u32) -> String) -> Option<String> {
+        self.node_at(node.address())?;
+        (0..=u32::MAX).map(key).find(|key| self.is_on(node, key))
+    }
+
+    pub(super) fn slots_of(&self, node: &Node) -> Vec<SlotRange> {
+        let own = (self.ranges.iter()).filter(|(_, i)| self.nodes[*i].address() == node.address());
+        own.map(|(range, _)| range.clone()).collect()
     }
 
     pub(super) fn is_on(&self, node: &Node, key: &str) -> bool {
@@ -166,7 +176,7 @@ impl Topology {
             }
             if let Some(connection) = Box::pin(node.connection(with_acks, deadline)).await? {
                 // WAIT blocks its connection, so the next call is better off on another.
-                if !with_acks || node.acks.is_none() {
+                if !with_acks || node.replicas.acks().is_none() {
                     pool.share(&connection);
                 }
                 return Ok((node.clone(), connection));
@@ -256,7 +266,8 @@ impl Topology {
                         deposed.is_some(),
                         self.signals.clone(),
                     );
-                    Arc::new(Node::new(dialer, &self.settings))
+                    let is_added = deposed.is_none() && !old.nodes.is_empty();
+                    Arc::new(Node::new(dialer, is_added, &self.settings))
                 }));
         }
         let new = Arc::new(new);

@@ -142,8 +142,11 @@ impl Store {
         loop {
             match tokio::time::timeout(PING_INTERVAL, messages.next()).await {
                 Ok(Some(message)) => {
-                    if let Some(wake_up) = parse(message.get_payload_bytes()) {
+                    let payload = message.get_payload_bytes();
+                    if let Some(wake_up) = parse(payload) {
                         handle(wake_up);
+                    } else if let Some(peer) = payload.strip_prefix(b"joined ").and_then(text) {
+                        self.add_peer(peer);
                     }
                 }
                 Ok(None) => return Ok(()),

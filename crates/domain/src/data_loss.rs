@@ -14,9 +14,34 @@ pub const CACHE: &str = "cache";
 pub const FAILOVER: &str = "failover";
 /// A ledger and its cache that failed together, so that both may lack the same last writes.
 pub const BOTH: &str = "both";
-/// A loss of `BOTH` is stored as one of `CACHE` whose ID starts with this. Released versions would
-/// refuse claims for any new kind of record, whereas they only report this one.
-const BOTH_PREFIX: &str = "b0b0b0";
+/// A Redis that lost recent writes to locks, and none to claims.
+pub const LOCKS: &str = "locks";
+/// These are stored as a loss of `CACHE` whose ID has this start. Released versions would refuse
+/// claims for any new kind of record, whereas they only report this one.
+const PREFIXES: [(&str, &str); 2] = [(BOTH, "b0b0b0"), (LOCKS, "10c5c5")];
+
+/// Whether no claim can be missing after a loss of this kind.
+pub fn spares_claims(kind: &str) -> bool {
+    [CACHE, LOCKS].contains(&kind)
+}
+
+/// What happened in a loss of this kind.
+pub fn describe(kind: &str) -> &'static str {
+    match kind {
+        CACHE => "Redis lost its locks and cache; the ledger keeps the claims",
+        LOCKS => "Redis lost recent locks, which were blocked until their leases ended",
+        LEDGER => "the ledger may have lost claims, including uncertain ones",
+        BOTH => {
+            "the ledger failed over while Redis restarted or was unavailable, so both may lack the \
+             last claims before that"
+        }
+        FAILOVER => {
+            "the ledger failed over and may have lost claims; this ends by itself if Redis returns \
+             with its data"
+        }
+        _ => "Redis lost some or all of its locks and claims, including uncertain ones",
+    }
+}
 
 /// How the standbys that can be promoted receive the ledger's commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,10 +72,15 @@ pub struct DataLoss {
 impl DataLoss {
     /// What was lost, as operators see it.
     pub fn kind(&self) -> &str {
-        match self.store == CACHE && self.id.starts_with(BOTH_PREFIX) {
-            true => BOTH,
-            false => &self.store,
-        }
+        let is_marked =
+            |(_, prefix): &(_, &str)| self.store == CACHE && self.id.starts_with(prefix);
+        let marked = PREFIXES.into_iter().find(is_marked);
+        marked.map_or(&self.store, |(kind, _)| kind)
+    }
+
+    /// Whether it stops new claims while it is unacknowledged.
+    pub fn stops_claims(&self) -> bool {
+        ![CACHE, FAILOVER].contains(&self.store.as_str())
     }
 }
 
@@ -82,8 +112,8 @@ impl KnownLosses {
     /// loss late does not undo its acknowledgement. Returns whether the loss is new.
     pub fn add(&mut self, store: &str, evidence: &[u8]) -> bool {
         let (mut id, mut stored_as) = (short_digest(evidence), store);
-        if store == BOTH {
-            id.replace_range(..BOTH_PREFIX.len(), BOTH_PREFIX);
+        if let Some((_, prefix)) = PREFIXES.into_iter().find(|(kind, _)| *kind == store) {
+            id.replace_range(..prefix.len(), prefix);
             stored_as = CACHE;
         }
         if self.by_id.contains_key(&id) || self.open_ids(store).len() >= MAX_UNACKNOWLEDGED {
@@ -170,7 +200,6 @@ impl KnownLosses {
     }
 
     pub fn has_lost_claims(&self) -> bool {
-        self.open()
-            .any(|loss| ![CACHE, FAILOVER].contains(&loss.store.as_str()))
+        self.open().any(DataLoss::stops_claims)
     }
 }

@@ -59,11 +59,13 @@ pub enum CauseKind {
     Full,
     /// The store works, but more requests arrive than it can serve.
     Overloaded,
+    /// New grants wait until Redis has been checked for lost writes. Handled like an overload.
+    Paused,
     /// The ledger has replaced another, and no operator has confirmed that.
     Unconfirmed,
     /// The ledger may have lost commits since the request was prepared.
     LedgerChanged,
-    /// New claims are refused until an operator acknowledges a data loss.
+    /// New claims are refused until an operator acknowledges a data loss. Clients see the text.
     DataLoss,
     Other,
 }
@@ -171,6 +173,11 @@ impl Failure {
 
     pub fn is_overload(&self) -> bool {
         matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::Overloaded)
+            || self.is_paused()
+    }
+
+    pub fn is_paused(&self) -> bool {
+        matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::Paused)
     }
 
     pub fn is_data_loss(&self) -> bool {

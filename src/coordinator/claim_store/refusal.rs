@@ -1,11 +1,14 @@
-//! `--refuse-claims-after-data-loss`: no new grant while a loss of claims is unacknowledged.
+//! No new grant while a loss of claims is unacknowledged, or Redis is being checked for one.
 
-use super::ClaimStore;
+use super::{ClaimStore, boxed};
+use crate::admission::Requester;
 use crate::coordinator::data_loss::halfway_to;
 use crate::ledger::Gate;
+use crate::store::PauseCount;
 use claimlock_domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimOutcome, ClaimState, Complete, CompleteOutcome, RenewClaim,
 };
+use claimlock_domain::data_loss::{self, FAILOVER};
 use claimlock_domain::failure::{Cause, CauseKind, Failure, Tier};
 use claimlock_domain::lease::{LossReason, RenewOutcome};
 use claimlock_domain::name::ClaimId;
@@ -24,37 +27,79 @@ impl ClaimStore {
         subscribe: bool,
         limit: Instant,
     ) -> Result<ClaimOutcome, Failure> {
+        loop {
+            let since = self.redis().pause_count();
+            if !self.knows_records() || self.may_grant(&claim.id, since).is_err() {
+                boxed(|| self.admit(&claim.id, limit)).await?;
+            }
+            let failure = match self.claim(claim, nonce, subscribe, limit).await {
+                // A retry may find a grant that followed the loss and could not be rolled back.
+                Ok(ClaimOutcome::Claimed(claimed))
+                    if !(claimed.already_held
+                        && (self.tiers().is_some() || Requester::is_holder()))
+                        && let Err(failure) = self.may_grant(&claim.id, since) =>
+                {
+                    failure.in_doubt()
+                }
+                Err(failure) if failure.is_paused() => failure,
+                Err(failure) if failure.is_data_loss() => return Err(self.refusal()),
+                Err(Failure::StoreUnavailable { .. }) if self.is_refusing() => {
+                    return Err(self.refusal().in_doubt());
+                }
+                result => return result,
+            };
+            boxed(|| self.withdraw(claim, nonce, failure, limit)).await?;
+        }
+    }
+
+    /// Fails unless a grant that the store made since then can be delivered.
+    fn may_grant(&self, id: &ClaimId, since: PauseCount) -> Result<(), Failure> {
+        // A pause ends only after the losses are known, so it is checked first.
+        let no_pause = self.redis().require_no_claim_pause(id, since);
+        match self.is_refusing() {
+            true => Err(self.refusal()),
+            false => no_pause,
+        }
+    }
+
+    /// Lets a call through if its key has a record, or once it may be granted. Until a grant is
+    /// rolled back, which can fail, the key's real holder cannot complete.
+    async fn admit(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
+        use ClaimState::{Completed, InFlight, Uncertain};
         self.wait_for_records(limit).await?;
-        // Until a grant is rolled back, which can fail, the key's real holder cannot complete.
-        if let (Self::Redis(store), false) = (self, self.is_refusing()) {
-            // A replay needs no marker, and a grant is checked again.
-            drop(store.detect_loss_of(&claim.id, halfway_to(limit)).await);
+        let may_grant = || self.may_grant(id, self.redis().pause_count());
+        if may_grant().is_ok() {
+            return Ok(());
         }
-        if self.is_refusing() {
-            use ClaimState::{Completed, InFlight, Uncertain};
-            let found = self.get_claim(&claim.id, halfway_to(limit)).await;
-            let state = found.ok().flatten().map(|claim| claim.state);
-            if !matches!(state, Some(Completed | InFlight | Uncertain)) {
-                return Err(self.failure(CauseKind::DataLoss));
-            }
+        let found = self.get_claim(id, halfway_to(limit)).await;
+        let state = found.ok().flatten().map(|claim| claim.state);
+        if matches!(state, Some(Completed | InFlight | Uncertain)) {
+            return Ok(());
         }
-        let outcome = match self.claim(claim, nonce, subscribe, limit).await {
-            Err(Failure::StoreUnavailable { .. }) if self.is_refusing() => {
-                return Err(self.failure(CauseKind::DataLoss).in_doubt());
-            }
-            result => result?,
-        };
-        // Only a check after the grant shows that no loss preceded it.
-        if matches!(&outcome, ClaimOutcome::Claimed(claimed) if !claimed.already_held)
-            && let Err(failure) = self.require_no_loss(&claim.id, limit).await
-        {
-            let undo = self.undo_claim(&claim.id, &claim.token, nonce, halfway_to(limit));
-            return Err(match undo.await {
-                Ok(()) => failure,
-                Err(_) => failure.in_doubt(),
-            });
+        if !self.is_refusing() {
+            drop(self.redis().wait_out_claim_pause(id, limit).await);
         }
-        Ok(outcome)
+        may_grant()
+    }
+
+    /// Rolls back a grant that `failure` keeps from being delivered. Succeeds if the call can retry.
+    async fn withdraw(
+        &self,
+        claim: &Claim,
+        nonce: &Nonce,
+        failure: Failure,
+        limit: Instant,
+    ) -> Result<(), Failure> {
+        let undo = self.undo_claim(&claim.id, &claim.token, nonce, halfway_to(limit));
+        let may_remain = failure.is_in_doubt() && undo.await.is_err();
+        match self.is_refusing() {
+            true if may_remain => Err(self.refusal().in_doubt()),
+            false if may_remain => Err(failure),
+            true if failure.is_data_loss() => Err(self.refusal()),
+            // The key may have a record.
+            true => Ok(()),
+            false => self.redis().wait_out_claim_pause(&claim.id, limit).await,
+        }
     }
 
     /// Follows a Complete with a receipt that found another holder. After a loss, that may be a
@@ -65,10 +110,15 @@ impl ClaimStore {
         limit: Instant,
     ) -> Result<CompleteOutcome, Failure> {
         const TAKEN_OVER: CompleteOutcome = CompleteOutcome::Lost(LossReason::TakenOver);
-        match self.require_no_loss(&completion.id, limit).await {
-            Err(failure) if failure.is_data_loss() => {}
-            // A full Redis may be unable to store a marker.
-            _ => return Ok(TAKEN_OVER),
+        drop(self.wait_for_records(limit).await);
+        // Another instance may have noticed a flush first.
+        if let Self::Redis(store) = self {
+            store
+                .detect_loss_of(&completion.id, halfway_to(limit))
+                .await;
+        }
+        if (self.may_grant(&completion.id, self.redis().pause_count())).is_ok() {
+            return Ok(TAKEN_OVER);
         }
         while Instant::now() + ROLLBACK_POLL_INTERVAL < limit {
             // A grant that took the claim over is a later attempt.
@@ -80,7 +130,7 @@ impl ClaimStore {
                 outcome => return Ok(outcome),
             }
         }
-        Err(self.failure(CauseKind::Other))
+        Err(self.undecided())
     }
 
     /// The outcome of an Abandon that must not be stored, because claims are refused and its token
@@ -90,10 +140,8 @@ impl ClaimStore {
         abandonment: &Abandon,
         limit: Instant,
     ) -> Result<Option<AbandonOutcome>, Failure> {
-        let checked = self
-            .require_no_loss(&abandonment.id, halfway_to(limit))
-            .await;
-        if !checked.is_err_and(|failure| failure.is_data_loss()) {
+        drop(self.wait_for_records(halfway_to(limit)).await);
+        if !self.is_refusing() {
             return Ok(None);
         }
         // Only a renewal tests a token without storing it.
@@ -112,22 +160,21 @@ impl ClaimStore {
         })
     }
 
-    async fn require_no_loss(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
-        let mut checked = self.wait_for_records(limit).await;
-        if let Self::Redis(store) = self {
-            checked = checked.and(store.detect_loss_of(id, limit).await);
-        }
-        match self.is_refusing() {
-            true => Err(self.failure(CauseKind::DataLoss)),
-            false => checked,
-        }
+    fn gate(&self) -> Option<Gate> {
+        Some(*self.tiers()?.ledger.watch_gate().borrow())
+    }
+
+    fn is_ledger_replaced(&self) -> bool {
+        self.gate() == Some(Gate::Refused)
     }
 
     fn is_refusing(&self) -> bool {
-        let gate = self
-            .tiers()
-            .map(|tiers| *tiers.ledger.watch_gate().borrow());
-        gate == Some(Gate::Refused) || self.redis().losses.borrow().has_lost_claims()
+        self.is_ledger_replaced() || self.redis().losses.borrow().has_lost_claims()
+    }
+
+    /// Whether [`ClaimStore::wait_for_records`] is known to return at once.
+    fn knows_records(&self) -> bool {
+        self.tiers().is_none() && self.redis().losses.borrow().is_loaded
     }
 
     /// Waits until the stored records are known, and whether the ledger was replaced or restored.
@@ -143,16 +190,41 @@ impl ClaimStore {
             }
         };
         let waited = tokio::time::timeout_at(limit.into(), wait).await;
-        waited.map_err(|_| self.failure(CauseKind::Other))
+        waited.map_err(|_| self.undecided())
     }
 
-    fn failure(&self, kind: CauseKind) -> Failure {
+    /// Says what happened, and what ends the refusal.
+    fn refusal(&self) -> Failure {
+        let losses = self.redis().losses.borrow();
+        let loss = losses.open().find(|loss| loss.stops_claims());
+        let loss = loss.or_else(|| losses.open().find(|loss| loss.kind() == FAILOVER));
+        let explanation = match loss {
+            Some(loss) if !self.is_ledger_replaced() => format!(
+                "{}. Check for duplicate work as docs/backup.md describes, then run claimlock \
+                 data-loss acknowledge {} --reason TEXT",
+                data_loss::describe(loss.kind()),
+                loss.id
+            ),
+            None if !self.is_ledger_replaced() => "see claimlock data-loss ls".to_owned(),
+            _ => "the ledger is empty and has replaced another. Correct --ledger-url or, if the \
+                  old ledger is gone, run SELECT claimlock.restored() in the new one and \
+                  claimlock data-loss acknowledge; see docs/backup.md"
+                .to_owned(),
+        };
+        self.failure(CauseKind::DataLoss, &explanation)
+    }
+
+    fn undecided(&self) -> Failure {
+        self.failure(CauseKind::Other, "cannot rule out a data loss")
+    }
+
+    fn failure(&self, kind: CauseKind, text: &str) -> Failure {
         // The check of a new ledger waits for Redis.
         let tiers = (self.tiers()).filter(|it| it.store.seems_up() || !it.ledger.seems_up());
         Failure::StoreUnavailable {
             tier: tiers.map_or(Tier::Redis, |_| Tier::Ledger),
             retry_after: RETRY_AFTER,
-            cause: Cause::of_kind(kind, "cannot rule out a data loss"),
+            cause: Cause::of_kind(kind, text),
         }
     }
 }

@@ -7,7 +7,7 @@ pub(in crate::doctor) fn check_replicas(found: &Deployment, primary: &Primary) -
     const CHECK: &str = "replicas";
     const ADD_REPLICAS: &str =
         "add or reconnect replicas (redis-cli INFO replication), or lower --redis-replica-acks";
-    let required = usize::from(found.replica_acks);
+    let required = usize::from(found.replica_acks.unwrap_or(0));
     Some(match (&primary.acks, primary.replicas) {
         (Some(Err(AckError::WaitUnavailable(message))), _) => Check::fail(
             CHECK,
@@ -34,8 +34,25 @@ pub(in crate::doctor) fn check_replicas(found: &Deployment, primary: &Primary) -
             }
             Check::ok(CHECK, finding)
         }
-        (None, None | Some(0)) if matches!(found.topology, Topology::Direct) => return None,
-        (None, None) => Check::ok(CHECK, "not counted; this check needs +info"),
+        (None, None) if found.replica_acks.is_some() => {
+            Check::ok(CHECK, "not counted; this check needs +info")
+        }
+        (None, None) => Check::warn(
+            CHECK,
+            "INFO does not show them, so writes wait for none. Unless it shows run_id, new grants \
+             also pause for 3 s after each restart or failover",
+            "add +info to the Redis user's ACL, or set --redis-replica-acks",
+        ),
+        (None, Some(0)) if matches!(found.topology, Topology::Direct) => return None,
+        (None, _) if let Some(message) = &primary.wait_refusal => Check::warn(
+            CHECK,
+            format!(
+                "writes wait for none, because WAIT failed: {}",
+                message.trim_end()
+            ),
+            "add +wait to the Redis user's ACL; if the provider does not support WAIT, set \
+             --redis-replica-acks 0",
+        ),
         (None, Some(0)) => Check::warn(
             CHECK,
             "none online, so the primary cannot fail over",
@@ -48,21 +65,22 @@ pub(in crate::doctor) fn check_replicas(found: &Deployment, primary: &Primary) -
 /// Returns `None` if Redis is not replicated.
 pub(in crate::doctor) fn check_failover(found: &Deployment, has_ledger: bool) -> Option<Check> {
     const CHECK: &str = "failover";
-    const RISK: &str = "can lose recent claims and locks, causing duplicate work";
-    const ADVICE: &str =
-        "protect claims with --ledger-url, or reduce the risk with --redis-replica-acks 1";
     let is_direct = matches!(found.topology, Topology::Direct);
-    let mut primaries = found.primaries.iter().flat_map(|(_, primary)| primary);
-    if !primaries.any(|primary| primary.replicas.map_or(!is_direct, |online| online > 0)) {
+    let primaries = || found.primaries.iter().flat_map(|(_, primary)| primary);
+    if !primaries().any(|primary| primary.replicas.map_or(!is_direct, |online| online > 0)) {
         return None;
     }
-    let finding = match (has_ledger, found.replica_acks > 0) {
+    let can_wait = |primary: &Primary| primary.replicas.is_some() && primary.wait_refusal.is_none();
+    let waits = (found.replica_acks).map_or_else(|| primaries().all(can_wait), |count| count > 0);
+    let finding = match (has_ledger, waits) {
         (true, true) => "the ledger protects claims; locks survive if the new primary acknowledged",
-        (true, false) => "the ledger protects claims; recent locks can be lost",
+        (true, false) => {
+            "the ledger protects claims; recent locks can be lost, and are then blocked"
+        }
         (false, true) => "claims and locks survive if the new primary acknowledged",
-        // Not a warning: behind a plain URL, a replica may be a backup that is never promoted.
-        (false, false) if is_direct => &format!("{RISK}; {ADVICE}"),
-        (false, false) => return Some(Check::warn(CHECK, RISK, ADVICE)),
+        (false, false) => {
+            "can lose recent claims and locks; new claims then wait for an operator by default"
+        }
     };
     Some(Check::ok(CHECK, finding))
 }

@@ -52,15 +52,10 @@ pub fn minimal_acl(user: Option<&str>, options: Option<ConnectOptions>) -> Resul
         &keys::lock(&scratch_lock()).to_vec(),
     );
     let mut names: BTreeSet<_> = tried.into_iter().map(|(name, _)| name).collect();
-    // INFO identifies a primary. The server has a fallback, so `inspect` does not require it.
-    names.extend(["info", "set", "subscribe", "unlink"]);
-    if let Some(endpoint) = connector.as_ref().map(Connector::endpoint) {
-        if matches!(endpoint.discovery, Discovery::Cluster) {
-            names.extend(CLUSTER_COMMANDS);
-        }
-        if endpoint.replica_acks > 0 {
-            names.insert("wait");
-        }
+    // The server can do without INFO and WAIT, so `inspect` does not require them.
+    names.extend(["info", "set", "subscribe", "unlink", "wait"]);
+    if (connector.as_ref()).is_some_and(|it| it.endpoint().discovery == Discovery::Cluster) {
+        names.extend(CLUSTER_COMMANDS);
     }
     // The driver sends SELECT on connect for any database but 0.
     if login.is_some_and(|login| login.db() != 0) {
@@ -126,7 +121,7 @@ pub(super) async fn inspect(probe: &mut Probe, shard: &Shard, probe_key: &str) -
             note(check_permission(probe, name, Cmd::new().arg(words)).await);
         }
     }
-    if probe.connector.endpoint().replica_acks > 0 {
+    if probe.connector.endpoint().replica_acks > Some(0) {
         note(check_permission(probe, "wait", &replication::immediate_wait()).await);
     }
     Permissions {

@@ -19,13 +19,23 @@ pub(super) async fn count_replicas(probe: &mut Probe) -> Option<usize> {
 
 /// Returns `None` if no acknowledgements are configured.
 pub(super) async fn test_acks(probe: &mut Probe, key: &str) -> Option<Result<(), AckError>> {
-    let acks = Acks::new(probe.connector.endpoint().replica_acks, probe.timeout)?;
-    let wait = probe.query::<u64>(&immediate_wait()).await;
-    if let Err(ProbeError::Refused(message)) = wait.map_err(ProbeError::from) {
+    let acks = Acks::new(probe.connector.endpoint().replica_acks?, probe.timeout)?;
+    if let Some(message) = wait_refusal(probe).await {
         return Some(Err(AckError::WaitUnavailable(message)));
     }
     let confirmed = probe.with_timeout(async |c| acks.confirm(c, key).await);
     Some(confirmed.await.map_err(|e| AckError::Failed(e.into())))
+}
+
+pub(super) async fn wait_refusal(probe: &mut Probe) -> Option<String> {
+    match probe
+        .query::<u64>(&immediate_wait())
+        .await
+        .map_err(ProbeError::from)
+    {
+        Err(ProbeError::Refused(message)) => Some(message),
+        _ => None,
+    }
 }
 
 /// A WAIT for no replicas, which only tests whether the command is available.

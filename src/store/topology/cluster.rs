@@ -132,6 +132,8 @@ impl Poller<'_> {
             }
         }
         self.prefer(&address);
+        let members = view.members.values().cloned().collect();
+        self.topology.signals.members.send_replace(members);
         self.former_primaries.extend(view.primary_ids.clone());
         self.known = view;
         match self.known.unassigned_slots() {

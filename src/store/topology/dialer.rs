@@ -29,7 +29,7 @@ pub(in crate::store) struct Dialer {
     pub(in crate::store) retired: CancellationToken,
     /// Consecutive connect timeouts.
     pub(in crate::store) timeouts: AtomicU32,
-    after_failover: bool,
+    pub(in crate::store) after_failover: bool,
     server: Mutex<Option<Arc<Server>>>,
     /// The IDs made up for servers without INFO, most recently seen first.
     markers: tokio::sync::Mutex<Vec<String>>,
@@ -228,6 +228,7 @@ impl Dialer {
             replaced: self.retired.child_token(),
             scripts_loaded: OnceCell::new(),
             capabilities: Mutex::default(),
+            sequence: Mutex::default(),
             shortest_round_trip: AtomicU64::new(u64::MAX),
             dialed,
             predecessor: current.as_ref().map(|server| server.id.clone()),

@@ -15,6 +15,7 @@ pub(crate) use choice::first_choice;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use redis::{ConnectionAddr, RedisResult};
+pub(super) use report::confirm;
 pub(crate) use report::{Report, query};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -44,6 +45,7 @@ pub(super) async fn follow(topology: &Topology, name: &str) {
     // Each is polled independently, so that a frozen one delays nothing.
     let mut polls: FuturesUnordered<_> = seeds.iter().map(start).collect();
     let (mut polled, mut results) = (choice.listed.clone(), Results::new());
+    let mut addresses = HashMap::new();
     let first_choice_at = Instant::now() + connect_timeout(&topology.settings);
     while let Some((poller, result)) = polls.next().await {
         let address = poller.connector.info().addr().to_string();
@@ -58,6 +60,7 @@ pub(super) async fn follow(topology: &Topology, name: &str) {
             continue;
         }
         results.insert(address.clone(), result);
+        addresses.insert(address.clone(), poller.connector.info().addr().clone());
         // The fastest Sentinel may be out of date.
         if results.len() < choice.listed.len() && Instant::now() < first_choice_at {
             polls.push(poller.poll(POLL_INTERVAL, None));
@@ -73,6 +76,8 @@ pub(super) async fn follow(topology: &Topology, name: &str) {
         topology.set_problem(problem(&choice, &results));
 
         reports.retain(|report| choice.knows(report));
+        let members = (reports.iter()).filter_map(|it| addresses.get(&it.sentinel).cloned());
+        topology.signals.members.send_replace(members.collect());
         let peers = reports.iter().flat_map(|r| r.peers.iter().flatten());
         let peers: Vec<_> = peers.filter_map(|(_, peer)| peer.clone()).collect();
         let is_new = |peer: &&ConnectionAddr| polled.insert(peer.to_string());
@@ -85,6 +90,7 @@ pub(super) async fn follow(topology: &Topology, name: &str) {
         } else {
             polled.remove(&address);
             results.remove(&address);
+            addresses.remove(&address);
         }
     }
 }

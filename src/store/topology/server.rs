@@ -2,6 +2,7 @@
 
 use crate::store::capabilities::Capabilities;
 use crate::store::commands::info_field;
+use crate::store::history::sequence::Round;
 use claimlock_domain::clock::Clock;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,6 +63,8 @@ pub(crate) struct Server {
     /// Set once a connection has loaded the scripts.
     pub(in crate::store) scripts_loaded: OnceCell<()>,
     pub(super) capabilities: Mutex<Capabilities>,
+    /// The sequence that batches increment, and the latest generation that has checked it.
+    pub(in crate::store) sequence: Mutex<Option<(Round, u64)>>,
     /// In microseconds; `u64::MAX` before the first sample.
     pub(super) shortest_round_trip: AtomicU64,
     /// When the connection attempt that found it began.
@@ -93,6 +96,11 @@ impl Server {
     /// Redis's own ID of this run; `None` without permission for INFO.
     pub(in crate::store) fn run_id(&self) -> Option<&str> {
         (!self.id.is_marker).then_some(&self.id.value)
+    }
+
+    /// Identifies this run's time as the primary, because a promotion changes the replication ID.
+    pub(in crate::store) fn term(&self) -> Option<String> {
+        Some([self.run_id()?, self.lineage.own.as_deref()?].concat())
     }
 
     /// Whether reaching `id` is probably due to a stale DNS record or load balancer target. In a

@@ -21,6 +21,8 @@ pub(in crate::store) struct Signals {
     pub(super) found_cluster: CancellationToken,
     /// The node IDs of the cluster in use. Empty behind a proxy.
     pub(super) cluster_nodes: watch::Sender<HashSet<String>>,
+    /// The known Sentinels or cluster nodes.
+    pub(super) members: watch::Sender<Vec<ConnectionAddr>>,
     /// The last node that returned MOVED, and so has a newer slot map.
     pub(in crate::store) redirected_by: watch::Sender<Option<ConnectionAddr>>,
     /// The subscription may be on the wrong server or have missed messages.
@@ -36,6 +38,7 @@ impl Signals {
             newest_server: watch::Sender::default(),
             found_cluster: CancellationToken::new(),
             cluster_nodes: watch::Sender::default(),
+            members: watch::Sender::default(),
             redirected_by: watch::Sender::default(),
             resubscribe: watch::Sender::default(),
             sharding: Detected::default(),

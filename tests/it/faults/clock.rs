@@ -2,9 +2,10 @@
 
 use crate::support::builders::*;
 use crate::support::failures::error_details;
+use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::requests::{abandon, acquire, claim, release};
-use crate::support::service::{assert_absent, store_timeout, unbatched};
+use crate::support::service::{assert_absent, patient, store_timeout, tolerant, unbatched};
 use crate::support::{Backend, Fixture, eventually};
 use claimlock_client::proto::AbandonEffect;
 use futures_util::future::join_all;
@@ -15,7 +16,7 @@ const HOUR: f64 = 3600.0;
 
 #[tokio::test]
 async fn fencing_tokens_increase() {
-    let mut f = Fixture::start(Backend::Redis).await;
+    let mut f = Fixture::with(Backend::Redis, tolerant(patient())).await;
     let mut fences = vec![0];
     // The clock offset, and how the data is lost.
     let faults = [
@@ -32,7 +33,7 @@ async fn fencing_tokens_increase() {
     for (step, (offset, loss)) in faults.into_iter().enumerate() {
         f.redis.set_clock_offset(offset);
         match loss {
-            "flush" => f.lose_data().await,
+            "flush" => f.redis.run("FLUSHALL").await,
             "restart" => f.redis.restart().await,
             _ => {}
         }
@@ -54,13 +55,15 @@ async fn fencing_tokens_increase() {
 #[tokio::test]
 async fn forward_jump_costs_one_retry() {
     let mut f = Fixture::start(Backend::Redis).await;
+    let series = "claimlock_store_duration_seconds_count{script=\"claim\"}";
+    let claims = async |f: &Fixture| Scrape::of(&f.service).await.value(series) as u64;
     let mut retries = 0;
     for jump in 0..8 {
-        let before = f.redis.calls("evalsha").await;
+        let before = claims(&f).await;
         f.advance(secs(3600));
         f.call(claim(&jump.to_string(), "a")).await.claimed();
         // One, if a clock check has just seen the jump.
-        let calls = f.redis.calls("evalsha").await - before;
+        let calls = claims(&f).await - before;
         assert!((1..=2).contains(&calls), "{calls}");
         retries += calls - 1;
     }

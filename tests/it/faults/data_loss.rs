@@ -2,6 +2,7 @@
 
 mod combined;
 pub(crate) mod maintenance;
+mod recent;
 mod record;
 
 use crate::support::cases::cases;

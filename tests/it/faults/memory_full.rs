@@ -268,11 +268,11 @@ async fn evictions_are_reported() {
     for key in ["one", "two", "three"] {
         client.call(claim(key, "a")).await.claimed();
     }
-    // The three claims, the data loss marker, the heartbeats, and the three keys of the index scan.
-    let has_all = async || (redis.query::<u32>("DBSIZE").await == 8).then_some(());
-    eventually("eight keys", has_all).await;
+    // The three claims, the three keys that reveal a loss, the heartbeats, and the three keys of the index scan.
+    let has_all = async || (redis.query::<u32>("DBSIZE").await == 10).then_some(());
+    eventually("ten keys", has_all).await;
     redis.run(FULL).await;
-    wait_for_metric(&program, "claimlock_store_evicted_keys_total", 8).await;
+    wait_for_metric(&program, "claimlock_store_evicted_keys_total", 10).await;
     wait_for_log(&program, "redis evicted keys").await;
 }
 

@@ -144,6 +144,7 @@ async fn expired_deadline_grants_nothing_late() {
 async fn killed_with_calls_in_flight() {
     let mut stores = stores().await;
     let bursts = Bursts::at(&stores, &stores.redis.url(), SECOND).await;
+    stores.redis.run("SAVE").await;
     stores.redis.stop_process();
     tokio::join!(bursts.assert_fail_in_time(), async {
         tokio::time::sleep(SECOND / 10).await;

@@ -103,7 +103,7 @@ async fn startup_error_is_last_and_does_not_block() {
         &taken.local_addr().unwrap().to_string(),
     ]);
     let output = serve
-        .env("CLAIMLOCK_REDIS_ULR", "logs a warning")
+        .env("CLAIMLOCK_UNRELATED", "logs a warning")
         .output()
         .await;
     let log = String::from_utf8(output.unwrap().stderr).unwrap();

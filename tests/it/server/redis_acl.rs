@@ -60,7 +60,9 @@ async fn every_permission_is_used() {
     eventually("a PING", async || commands(&f).await.take("ping")).await;
     let allowed = minimal_acl_rules()
         .iter()
-        .filter_map(|rule| rule.strip_prefix('+'));
+        .filter_map(|rule| rule.strip_prefix('+'))
+        // It needs a replica; see faults::data_loss::recent.
+        .filter(|command| *command != "wait");
     let used = &commands(&f).await | &at_startup;
     assert_eq!(used, allowed.map(str::to_owned).collect());
 

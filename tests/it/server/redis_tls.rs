@@ -136,6 +136,7 @@ async fn rotated_files_apply_on_reconnect() {
         fs::copy(file.path(), old).unwrap();
     }
     fs::write(&password, "next").unwrap();
+    redis.run("SAVE").await;
     redis.restart().await;
     set_password(&redis, "next").await;
     let mut caller = program.coordination().await;

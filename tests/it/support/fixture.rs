@@ -6,7 +6,7 @@ use super::ledger::{IMPORTED, wait_for_row};
 use super::outcome::Request;
 use super::postgres::connect;
 use super::service::{Admin, Coordination, Service, patient};
-use super::{Backend, Outcome, Stores, saw};
+use super::{Backend, Outcome, Stores, eventually, saw};
 use claimlock::testing::Config;
 use claimlock_client::proto::resolve_claim_request::Resolution;
 use claimlock_client::proto::*;
@@ -36,6 +36,14 @@ impl Fixture {
         // An instance is ready before this, but would not survive an outage of Redis.
         if let Some(url) = &stores.ledger_url {
             wait_for_row(&connect(url).await.unwrap(), IMPORTED).await;
+        }
+        for shard in stores.redis.shards() {
+            let marker = eventually("a marker", async || {
+                shard.query::<Vec<String>>("KEYS cl:m{*").await.pop()
+            });
+            // Otherwise it expires when a test freezes the clock in 2100, which is a data loss.
+            let command = format!("EXPIREAT {} 7000000000", marker.await);
+            shard.query::<()>(&command).await;
         }
         Self {
             client: service.coordination().await,

@@ -130,7 +130,22 @@ impl RedisServer {
             is_cache: false,
         };
         server.wait_for_startup().await;
+        if matches!(server.options.mode, ServerMode::Standalone) {
+            server.list_no_instances().await;
+        }
         server
+    }
+
+    /// On a Redis without a list of instances, the first one waits 3 s for any others.
+    pub async fn list_no_instances(&self) {
+        for key in (0..).map(|tag| format!("cl:i{{{tag}}}")) {
+            match self.try_query(&format!("HSET {key} !paused 0")).await {
+                Ok(()) => return self.query(&format!("EXPIRE {key} 604800")).await,
+                Err(error) if error.code() == Some("MOVED") => {}
+                // A test of a Redis that refuses writes.
+                Err(_) => return,
+            }
+        }
     }
 
     /// The URL for the server's user.

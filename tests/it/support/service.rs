@@ -186,6 +186,15 @@ pub fn store_timeout(timeout: Duration) -> Config {
     }
 }
 
+/// Goes on granting claims after a data loss.
+pub fn tolerant(settings: Config) -> Config {
+    Config {
+        refuse_claims_after_data_loss: false,
+        refuse_claims_after_possible_data_loss: false,
+        ..settings
+    }
+}
+
 /// Disables batching, so that each call runs one script.
 pub fn unbatched(settings: Config) -> Config {
     Config {

@@ -179,9 +179,12 @@ impl Stores {
         seconds * 1_000_000 + micros
     }
 
-    /// Deletes all data. Quorum members end up as they would after their quarantine.
+    /// Deletes all claims and locks, as in a loss that no instance can notice. Quorum members end up
+    /// as they would after their quarantine.
     pub async fn lose_data(&self) {
-        self.redis.run("FLUSHALL").await;
+        for key in self.redis.list("KEYS cl:[clu]*").await {
+            self.redis.delete(&key).await;
+        }
         for member in &self.members {
             for key in member.list("KEYS cl:l:*").await {
                 let mut delete = redis::cmd("DEL");

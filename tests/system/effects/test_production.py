@@ -178,6 +178,11 @@ def test_redis_loses_its_data(site, key, language, loss):
                 site.primary.client_kill_filter(user="claimlock")
                 replica.config_set("port", site.redis_port)
                 site.primary = replica
+            operator = "set -a; . deployment/operator/claimlock.env; claimlock data-loss"
+            until(lambda: second.post(paid, runs=1).status_code == 429)
+            for line in site.terminal.run(f"{operator} ls -o json").splitlines():
+                site.terminal.run(f"{operator} acknowledge {json.loads(line)['id']} --reason test")
+            until(lambda: second.post(paid, runs=1).status_code != 429)
             assert second.retry(paid, runs=1).json() == response
             assert second.post(running, runs=1).status_code == 409
         finally:

@@ -58,7 +58,8 @@ func Start(flags ...string) (*Server, error) {
 	s := &Server{cmd: exec.Command(binary, append(args, flags...)...), dir: dir}
 	s.cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "CLAIMLOCK_") })
 	// A test may flush the store. A flag overrides the variable.
-	s.cmd.Env = append(s.cmd.Env, "CLAIMLOCK_EXIT_ON_STDIN_CLOSE=true", "CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS=false")
+	s.cmd.Env = append(s.cmd.Env, "CLAIMLOCK_EXIT_ON_STDIN_CLOSE=true", "CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS=false",
+		"CLAIMLOCK_EMBEDDED_FSYNC=everysec")
 	// If it were killed with the test's process group, the server could not stop its store.
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	s.cmd.Stderr = &s.log

@@ -7,13 +7,13 @@ use std::process::{Child, Command, Stdio};
 /// Cleans up when its input closes, which also happens if the test process is killed.
 const SUPERVISOR: &str = r#"
 directory=$(mktemp -d) || exit
+exec 3<&0
 env -i PATH="$PATH" HOME="$directory" CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS=false \
+  CLAIMLOCK_EMBEDDED_FSYNC=everysec CLAIMLOCK_EXIT_ON_STDIN_CLOSE=true \
   "${1:-${CLAIMLOCK_BIN:-claimlock}}" serve --data-dir "$directory/data" \
-  --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 --store-timeout 10s --drain-grace 0s --log-level error &
+  --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 --store-timeout 10s --drain-grace 0s --log-level error <&3 &
 exec >/dev/null 2>&1
 trap '' INT TERM
-read -r _
-kill $!
 wait
 rm -rf "$directory"
 "#;

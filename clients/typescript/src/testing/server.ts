@@ -115,6 +115,7 @@ class ServerProcess implements TestServer {
         CLAIMLOCK_EXIT_ON_STDIN_CLOSE: "true",
         // A test may flush the store. A flag overrides the variable.
         CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS: "false",
+        CLAIMLOCK_EMBEDDED_FSYNC: "everysec",
       },
     });
     // Clean up even if the test never stops the server.

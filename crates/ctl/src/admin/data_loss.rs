@@ -11,7 +11,7 @@ use crate::connection::ConnectionArgs;
 use crate::terminal::output::{Format, TableOutput};
 use crate::terminal::{humanize, output};
 use crate::{Error, exit};
-use claimlock_domain::data_loss::{BOTH, CACHE, FAILOVER, LEDGER};
+use claimlock_domain::data_loss::{self, spares_claims};
 
 const HELP: &str = concat!(
     "\
@@ -128,7 +128,7 @@ pub async fn list(client: &Client) -> Result<Vec<DataLoss>, Failure> {
 /// Warns that a search cannot find lost claims. The search does not depend on this check.
 pub(crate) async fn warn_of_lost_claims(client: &Client) {
     if let Ok(Ok(losses)) = tokio::time::timeout(WARNING_TIMEOUT, list(client)).await
-        && losses.iter().any(|loss| loss.store() != CACHE)
+        && losses.iter().any(|loss| !spares_claims(loss.store()))
     {
         output::note(
             "warning: claims may be missing after a data loss; run claimlock data-loss ls",
@@ -137,19 +137,7 @@ pub(crate) async fn warn_of_lost_claims(client: &Client) {
 }
 
 pub fn describe(loss: &DataLoss) -> String {
-    let what = match loss.store() {
-        CACHE => "Redis lost its locks and cache; the ledger keeps the claims",
-        LEDGER => "the ledger may have lost claims, including uncertain ones",
-        BOTH => {
-            "the ledger failed over while Redis restarted or was unavailable, so both may lack the \
-             last claims before that"
-        }
-        FAILOVER => {
-            "the ledger failed over and may have lost claims; this ends by itself if Redis returns \
-             with its data"
-        }
-        _ => "Redis lost its locks and claims, including uncertain ones",
-    };
+    let what = data_loss::describe(loss.store());
     let (id, when) = (
         humanize::text(loss.id()),
         humanize::timestamp(loss.detected_at),

@@ -63,7 +63,7 @@ impl Tiers {
         Err(Failure::StoreUnavailable {
             tier: Tier::Ledger,
             retry_after: HEALTH_CHECK_INTERVAL,
-            cause: Cause::of_kind(CauseKind::DataLoss, "a failover may have lost commits"),
+            cause: Cause::of_kind(CauseKind::DataLoss, "see claimlock data-loss ls"),
         })
     }
 

@@ -204,6 +204,7 @@ mod tests {
             primary: address(&word[..1]),
             epoch: word[1..2].parse().unwrap(),
             peers: None,
+            is_failing_over: false,
             is_stuck: word.ends_with('!'),
             connection_id: (word.starts_with('x') && !word.ends_with('+')).into(),
             run_ids: ["a shared peer".to_owned()].into(),

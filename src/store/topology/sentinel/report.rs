@@ -25,6 +25,8 @@ pub(crate) struct Report {
     pub(crate) peers: Option<HashMap<String, Option<ConnectionAddr>>>,
     /// Whether the primary is down, and no failover is in progress.
     pub(super) is_stuck: bool,
+    /// Whether this Sentinel leads a failover. The others learn of it only after the promotion.
+    pub(super) is_failing_over: bool,
     /// Identifies the Sentinel under any ACL, because another process needs another connection.
     pub(super) connection_id: u64,
     /// The run IDs of the primary and the peers.
@@ -81,6 +83,26 @@ impl Report {
     }
 }
 
+/// Whether most Sentinels reach `primary`, and none knows of a later failover. `listed` is their
+/// number if they may not be asked for their peers.
+pub(in crate::store::topology) fn confirm(
+    reports: &[Report],
+    primary: &ConnectionAddr,
+    listed: usize,
+) -> bool {
+    let mut agreeing: Vec<&Report> = Vec::new();
+    for report in reports {
+        let is_counted = agreeing.iter().any(|it| it.is_same_sentinel(report));
+        if report.primary == *primary && !report.is_stuck && !is_counted {
+            agreeing.push(report);
+        }
+    }
+    let sizes = (agreeing.iter()).filter_map(|it| Some(it.peers.as_ref()?.len() + 1));
+    let epoch = agreeing.iter().map(|it| it.epoch).max();
+    2 * agreeing.len() > sizes.max().unwrap_or(listed)
+        && !(reports.iter()).any(|it| it.is_failing_over || Some(it.epoch) > epoch)
+}
+
 /// Redis reports a missing ID as empty or as zeros.
 fn ids<'a>(ids: impl Iterator<Item = &'a str>) -> HashSet<String> {
     let present = ids.filter(|id| id.bytes().any(|byte| byte != b'0'));
@@ -127,6 +149,7 @@ pub(crate) async fn query(
         epoch: field(&state, "config-epoch").parse().unwrap_or(0),
         peers: peers.as_ref().map(|peers| peers.iter().map(peer).collect()),
         is_stuck: flags.contains("s_down") && !flags.contains("failover_in_progress"),
+        is_failing_over: flags.contains("failover_in_progress"),
         connection_id: 0,
         run_ids: ids(servers.map(|server| field(server, "runid"))),
         data_ids: HashSet::new(),

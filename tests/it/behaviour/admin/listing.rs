@@ -273,8 +273,11 @@ async fn scan_steps_are_bounded(backend: Backend) {
             // Reading a record, and the server's health checks.
             ["EVALSHA" | "TIME" | "GET" | "ZCOUNT", ..] => {}
             ["CONFIG" | "HELLO" | "INFO" | "PING", ..] => {}
-            // The background check of uncertain claims.
-            [_, key, ..] if key.starts_with("cl:u") => {}
+            // The background checks for uncertain claims and lost data.
+            [_, key, ..]
+                if ["cl:u", "cl:m", "cl:s", "cl:i"]
+                    .iter()
+                    .any(|it| key.starts_with(it)) => {}
             // Discovery, which reconnects every 5 s, and the health check of a shard.
             ["AUTH" | "CLUSTER" | "EXISTS", ..] if backend == Backend::Cluster => {}
             _ => panic!("{line}"),

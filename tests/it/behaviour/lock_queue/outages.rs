@@ -2,6 +2,7 @@
 
 use super::{Turn, TwoInstances, Waiter, numbers, outcome, take_turn, turns, wait, wait_for_queue};
 use crate::support::builders::*;
+use crate::support::client_ext::ClientExt as _;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::{RedisOptions, RedisServer};
@@ -104,6 +105,8 @@ async fn empty_restart(backend: Backend) {
     let waiters = f.enqueue("r", 0..16).await;
     wait_for_heartbeat(&f.redis, 15).await;
     f.redis.restart().await;
+    f.client(0).retry(acquire("after the pause", "a")).await;
+    release_after_outage(&f).await;
     assert_order_per_instance(&prompt_turns(waiters).await);
     f.finish().await;
 }

@@ -111,8 +111,7 @@ async fn faulty_sentinels() {
     let report = diagnose(&sh, &format!("{url} --store-timeout 2s")).await;
     report.has("warn topology", &replica.host(), "CKQUORUM");
     report.has("warn topology", &sentinels[1].host(), "");
-    report.has("warn failover", "", "--ledger-url");
-    assert_eq!((report.faults().len(), report.output.code), (3, 0));
+    assert_eq!((report.faults().len(), report.output.code), (2, 0));
 
     sentinels[1].kill();
     topology.nodes[0].kill();
@@ -211,18 +210,21 @@ async fn unsatisfiable_replica_acks() {
 }
 
 #[tokio::test]
-async fn plain_url_with_replica_passes_strict() {
+async fn default_acknowledgements() {
     let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Replicated, 1, 0, false));
     let flags = format!("--strict --redis-url {}", topology.url());
     let report = doctor(&sh, &flags).await;
-    report.has("ok failover", "--ledger-url", "");
+    report.has("ok failover", "survive", "");
     assert_eq!(report.output.code, 0, "{report:#?}");
-    topology.change_acl("-info").await;
-    assert_eq!(doctor(&sh, &flags).await.output.code, 0);
+    for command in ["wait", "info"] {
+        topology.change_acl(&format!("-{command}")).await;
+        let report = doctor(&sh, &flags).await;
+        report.has("warn replicas", "wait for none", &format!("+{command}"));
+    }
 }
 
 #[tokio::test]
-async fn ledger_clears_the_failover_warning() {
+async fn ledger_protects_claims_in_a_failover() {
     let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Sentinel, 1, 0, false));
     let db = Database::create().await;
     let flags = format!("--redis-url {} --ledger-url {}", topology.url(), db.url());

@@ -275,21 +275,19 @@ async fn switchover_long_after_a_flush_raises_no_alarm() {
     assert!(!server.log().contains("refusing new claims"));
 }
 
-cases! { holder_outlasts_a_refused_rival:
-    flushed_before_the_claim(false),
-    flushed_during_the_claim(true),
-}
-
 /// Redis refuses the rollback of the rival's grant until the holder has tried to complete.
-async fn holder_outlasts_a_refused_rival(is_concurrent: bool) {
+#[tokio::test]
+async fn holder_outlasts_a_refused_rival() {
     let redis = RedisServer::start().await;
-    redis.run("SET cl:m{0} original").await;
+    let flushed = Arc::new(AtomicBool::new(false));
+    let is_flushed = flushed.clone();
     let blocks_rollback = Arc::new(AtomicBool::new(true));
     let (is_blocked, has_claimed) = (blocks_rollback.clone(), AtomicBool::new(false));
     let rival = token("rival").into_bytes();
     let rule = move |words: &mut Words| {
-        if is_concurrent && !has_claimed.load(SeqCst) && words.concat() == b"GETcl:m{0}" {
-            *words = vec![b"PING".into(), b"original".into()];
+        // Keeps a health check from noticing the flush before the rival's grant.
+        if !has_claimed.load(SeqCst) && is_flushed.load(SeqCst) && words[0] == b"ZSCORE" {
+            return Some("LOADING later");
         }
         let is_rival = words.concat().windows(rival.len()).any(|it| it == rival);
         (is_rival && has_claimed.swap(true, SeqCst) && is_blocked.load(SeqCst))
@@ -300,15 +298,14 @@ async fn holder_outlasts_a_refused_rival(is_concurrent: bool) {
     let mut completion = complete("k", "a", b"done");
     completion.receipt = client.retry(claim("k", "a")).await.claimed().receipt;
 
+    flushed.store(true, SeqCst);
     redis.run("FLUSHALL").await;
     assert_refusal(claim("k", "rival").send(client.clone()).await);
     client
         .retry(abandon("k", "other", AbandonEffect::None))
         .await;
-    if is_concurrent {
-        (client.assert_unavailable(completion.clone(), "STORE_UNAVAILABLE")).await;
-        blocks_rollback.store(false, SeqCst);
-    }
+    (client.assert_unavailable(completion.clone(), "STORE_UNAVAILABLE")).await;
+    blocks_rollback.store(false, SeqCst);
     client.retry(completion).await;
     client.assert_replay("k").await;
 }

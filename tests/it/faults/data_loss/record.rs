@@ -20,8 +20,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 const REASON: &str = "DATA_LOSS_UNACKNOWLEDGED";
 
 pub(super) async fn serve(redis_url: &str, flags: &[&str]) -> Program {
-    let own = ["--refuse-claims-after-data-loss", "--ledger-timeout=20s"];
-    Program::ready(redis_url, &[&own, flags].concat()).await
+    Program::ready(redis_url, &[&["--ledger-timeout=20s"], flags].concat()).await
 }
 
 /// One field of each unacknowledged loss.
@@ -91,18 +90,19 @@ async fn every_tool_shows_it() {
     server.terminate().await;
 
     let server = Program::serve_embedded(&dir.path).await;
-    wait_for_grant(&server).await;
+    server.wait_until_ready().await;
+    assert_refuses(&server, "k").await;
     let (sh, ids) = (Shell::new(server.grpc), listed(&server, "id").await);
     let only_store = format!(
         "--data-dir {} --endpoint http://{}",
         dir.path.display(),
         server.http
     );
-    for (code, flags) in [(0, "--data-dir none"), (83, &only_store)] {
+    for (code, flags) in [(83, "--data-dir none"), (83, &only_store)] {
         let report = sh
             .stdout(code, &format!("doctor --store-timeout 10s {flags}"))
             .await;
-        assert_contains(&report, &[&format!("warn  data loss: {}", ids[0])]);
+        assert_contains(&report, &[&format!("FAIL  data loss: {}", ids[0])]);
     }
     for (code, line) in [
         (0, "claims ls --state uncertain"),
@@ -289,7 +289,8 @@ async fn restore_outdates_a_plan_to_forget(has_ledger: bool) {
 async fn forgetting_needs_the_records() {
     let redis = RedisServer::start().await;
     redis.run("SET cl:m:losses unreadable").await;
-    let server = Program::ready(&redis.url(), &[]).await;
+    let flags = ["--refuse-claims-after-data-loss=false"];
+    let server = Program::ready(&redis.url(), &flags).await;
     let (sh, client) = (Shell::new(server.grpc), server.coordination().await);
     client.retry(strict_claim("k", "a")).await.claimed();
     client.call(abandon("k", "a", AbandonEffect::Unknown)).await;

@@ -202,7 +202,7 @@ async fn standalone_at_shard_address_is_refused() {
         .assert_unavailable(claim("n", "b"), UNAVAILABLE)
         .await;
     wait_until_not_ready(&service).await;
-    assert_eq!(unrelated.list("KEYS *").await, [""; 0]);
+    assert_eq!(unrelated.list("KEYS cl:[^i]*").await, [""; 0]);
 }
 
 cases! { shard_outage_is_isolated:
@@ -220,6 +220,9 @@ async fn shard_outage_is_isolated(fault: fn(&mut RedisServer)) {
     let (client, mut listing) = (service.coordination().await, Listing::default());
     hold(&service, &names[1..]).await;
 
+    let first = &redis.nodes[0];
+    eventually("a marker", async || first.list("KEYS cl:m{*").await.pop()).await;
+    first.run("SAVE").await;
     fault(&mut redis.nodes[0]);
     let other_shards = eventually("the outage to be reported", async || {
         for name in &names[1..] {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::support::program::Program;
 use crate::support::redis::{PASSWORD, RedisOptions, ServerMode};
+use crate::support::service::tolerant;
 use crate::support::topology::endpoint::Endpoint;
 use crate::support::topology::sentinel;
 
@@ -17,7 +18,9 @@ async fn first_host_down(layout: Layout, fault: fn(&mut Topology)) {
     let mut redis = Topology::start(layout, 1).await;
     let name = name_on(&redis, layout, layout.shards() - 1).await;
     fault(&mut redis);
-    let service = redis.serve().await;
+    // By default, claims would wait for the records of data loss, which are on the first shard.
+    let settings = tolerant(store_timeout(10 * SECOND));
+    let service = redis.serve_with(settings).await;
     hold(&service, &[name]).await;
     let primary = redis.fail_over().await;
     assert_writes_reach(&service, primary).await;
@@ -26,10 +29,10 @@ async fn first_host_down(layout: Layout, fault: fn(&mut Topology)) {
 pub async fn assert_writes_reach(service: &Service, primary: &RedisServer) {
     let client = service.coordination().await;
     let mut names = names(10_000).into_iter().map(|name| format!("new-{name}"));
-    eventually("a claim to reach the new primary", async || {
+    eventually("a lock to reach the new primary", async || {
         let name = names.next()?;
-        client.call(claim(&name, "a")).await.claimed();
-        let exists = format!("EXISTS {}", claim_redis_key(&name));
+        client.retry(acquire(&name, "a")).await.acquired();
+        let exists = format!("EXISTS {}", lock_key(&name));
         (primary.try_query(&exists).await == Ok(true)).then_some(())
     })
     .await;

@@ -210,6 +210,7 @@ async fn restart_counts_but_reconnect_does_not(layout: Layout) {
     redis.nodes[0].run("CLIENT KILL TYPE normal").await;
     hold(&services[0], &["before"]).await;
     assert_changes_reported(&services, &logs, 0).await;
+    redis.nodes[0].run("SAVE").await;
     redis.nodes[0].restart().await;
     Scrape::wait_for(&services[0], PRIMARY_CHANGES, 1).await;
     hold(&services[0], &["after"]).await;

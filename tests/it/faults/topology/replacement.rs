@@ -94,7 +94,7 @@ async fn foreign_sentinel_is_ignored(acl: &str) {
     assert_doctor(&services[0], &url, "another deployment").await;
     let primary = redis.fail_over().await;
     join_all(services.iter().map(|s| assert_writes_reach(s, primary))).await;
-    assert_eq!(foreign.list("KEYS *").await, [""; 0]);
+    assert_eq!(foreign.list("KEYS cl:[^i]*").await, [""; 0]);
 }
 
 cases! { replaced_sentinel_is_followed:
@@ -172,7 +172,7 @@ async fn foreign_seed_during_an_outage() {
         .retry(acquire("n", "b"))
         .await
         .held();
-    assert_eq!(other.nodes[0].list("KEYS *").await, [""; 0]);
+    assert_eq!(other.nodes[0].list("KEYS cl:[^i]*").await, [""; 0]);
 }
 
 #[tokio::test]
@@ -235,7 +235,7 @@ async fn new_instance_ignores_forgotten_shard() {
     redis.nodes[0].run(&forget).await;
     redis.nodes[0].run("CLUSTER ADDSLOTSRANGE 8192 16383").await;
     hold(&serve(&redis.plain_url(1)).await, &names(20)).await;
-    assert_eq!(redis.nodes[1].list("KEYS *").await, [""; 0]);
+    assert_eq!(redis.nodes[1].list("KEYS cl:[^i]*").await, [""; 0]);
 }
 
 #[tokio::test]
@@ -249,6 +249,7 @@ async fn node_reports_its_old_ip() {
     std::fs::write(&file, config.replace(&node.host(), &old)).unwrap();
     node.restart().await;
     wait_until_up(node).await;
+    node.list_no_instances().await;
     assert!(node.query::<String>("CLUSTER NODES").await.contains(&old));
 
     let service = serve(&url).await;

@@ -124,8 +124,9 @@ async fn all_keys(connection: &mut MultiplexedConnection) -> Vec<Vec<u8>> {
     // SCAN may repeat a key.
     keys.sort_unstable();
     keys.dedup();
-    // Servers maintain their data loss markers and the index of open claims in the background.
-    keys.retain(|key| !key.starts_with(b"cl:m") && !key.starts_with(b"cl:u"));
+    // Servers maintain the keys that reveal a data loss, and the index of open claims, in the background.
+    let background = [b"cl:i", b"cl:m", b"cl:s", b"cl:u"];
+    keys.retain(|key| !background.iter().any(|start| key.starts_with(*start)));
     keys
 }
 

@@ -36,6 +36,10 @@ pub async fn form(nodes: &[RedisServer], shards: usize) {
     for node in nodes {
         wait_until_up(node).await;
     }
+    for primary in primaries {
+        primary.list_no_instances().await;
+        primary.run("CONFIG RESETSTAT").await;
+    }
 }
 
 /// A primary rejects commands for 2 s after it starts.

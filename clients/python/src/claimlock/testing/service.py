@@ -91,6 +91,7 @@ class Service:
         self._environ.setdefault("CLAIMLOCK_EXIT_ON_STDIN_CLOSE", "true")
         # A test may flush the store.
         self._environ.setdefault("CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS", "false")
+        self._environ.setdefault("CLAIMLOCK_EMBEDDED_FSYNC", "everysec")
         # Keep the path short, because it contains the store's Unix socket.
         self._directory = Path(tempfile.mkdtemp(prefix="claimlock-"))
         self._process: subprocess.Popen[str] | None = None

@@ -18,7 +18,7 @@ use super::steps;
 use super::view::{self, utc};
 use crate::terminal::humanize::{duration, text};
 use crate::terminal::listing::Page;
-use claimlock_domain::data_loss::CACHE;
+use claimlock_domain::data_loss::spares_claims;
 
 const ROWS: usize = 5;
 /// The operations that get a colour of their own.
@@ -42,7 +42,9 @@ pub(super) fn loss_notice(losses: Result<&[DataLoss], &Failure>) -> Markup {
 
 pub(super) async fn page(context: &Context<'_>, losses: Result<&[DataLoss], &Failure>) -> Markup {
     let if_none = match losses {
-        Ok(losses) if losses.iter().all(|loss| loss.store() == CACHE) => "No claim is uncertain.",
+        Ok(losses) if losses.iter().all(|loss| spares_claims(loss.store())) => {
+            "No claim is uncertain."
+        }
         _ => "None is stored, but uncertain claims may have been lost.",
     };
     let patience: u16 = context.get("patience").parse().unwrap_or(1);

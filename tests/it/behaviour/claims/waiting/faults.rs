@@ -89,7 +89,8 @@ async fn redis_restarted(backend: Backend) {
             complete_eventually(&f, "k").await;
             waiter.outcome().await.replay();
         } else {
-            waiter.outcome().await.claimed();
+            let refusal = error_details(&waiter.result().await.unwrap_err());
+            assert_eq!(refusal.reason, "DATA_LOSS_UNACKNOWLEDGED");
         }
         f.finish().await;
     }

@@ -959,7 +959,7 @@ export type DataLoss = Message<"claimlock.v1.DataLoss"> & {
   /**
    * "redis", "ledger", "failover" for a ledger that has yet to be compared with its cache,
    * "both" for a ledger and cache that failed together and may lack the same last claims,
-   * or "cache" for a Redis whose claims are safe in a ledger.
+   * "cache" for a Redis whose claims are safe in a ledger, or "locks" for one that lost only locks.
    *
    * @generated from field: optional string store = 2;
    */

@@ -90,6 +90,7 @@ public final class TestServer implements AutoCloseable {
     command.environment().put("CLAIMLOCK_EXIT_ON_STDIN_CLOSE", "true");
     // A test may flush the store. A flag overrides the variable.
     command.environment().put("CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS", "false");
+    command.environment().put("CLAIMLOCK_EMBEDDED_FSYNC", "everysec");
     process = command.redirectError(Redirect.appendTo(directory.resolve("log").toFile())).start();
     Matcher line = Pattern.compile("gRPC on (\\S+)").matcher(firstLine(process));
     if (!line.find()) {
