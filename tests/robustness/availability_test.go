@@ -83,13 +83,17 @@ func (r *recorder) recoveryTime(outage func(*lab.Node), delay time.Duration) tim
 	return slowest
 }
 
+func clusterWithAcks(acks int) lab.Config {
+	return lab.Config{Kind: "cluster", Replicas: 1, Flags: []string{fmt.Sprint("--redis-replica-acks=", acks)}}
+}
+
 // TestShardOutage calls all shards without retries while every node of one is down.
 func TestShardOutage(t *testing.T) {
 	skipIfShort(t)
 	for acks := range 2 {
 		for _, outage := range outages {
 			t.Run(fmt.Sprintf("acks=%d,%s", acks, outage.name), func(t *testing.T) {
-				r := newRecorder(t, lab.Config{Kind: "cluster", Replicas: 1, Acks: acks})
+				r := newRecorder(t, clusterWithAcks(acks))
 				down := r.Shards[0] // contains the first seed nodes
 				var mu sync.Mutex
 				var latencies []time.Duration
@@ -142,7 +146,7 @@ func TestResharding(t *testing.T) {
 	const slots = 40
 	for acks := range 2 {
 		t.Run(fmt.Sprint("acks=", acks), func(t *testing.T) {
-			w := startWorkload(t, lab.Config{Kind: "cluster", Replicas: 1, Acks: acks}, habits{wait: clientTimeout, idle: paced.idle, orderly: true})
+			w := startWorkload(t, clusterWithAcks(acks), habits{wait: clientTimeout, idle: paced.idle, orderly: true})
 			w.migrate(slots)
 			w.finish()
 			violations := w.verify(false, true).violations + w.verify(true, true).violations

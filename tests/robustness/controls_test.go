@@ -44,7 +44,7 @@ func runControls(t *testing.T, controls []control) {
 func noAcknowledgements(t *testing.T, unsafe bool) bool {
 	config := lab.Config{Kind: "managed", Replicas: 1, Acks: 1}
 	if unsafe {
-		config.Acks = 0
+		config.Acks, config.Flags = 0, []string{lab.NoAcks, keepGranting}
 	}
 	return losesCompletion(newRecorder(t, config))
 }
@@ -54,7 +54,7 @@ func noBarrier(t *testing.T, unsafe bool) bool {
 	if strings.HasPrefix(lab.RedisVersion(), "Redis 7.0.") {
 		t.Skip("WAIT on Redis 7.0 covers the writes of all connections, which hides a missing barrier")
 	}
-	r := newRecorder(t, lab.Config{Kind: "managed", Replicas: 1, Acks: 1})
+	r := newRecorder(t, lab.Config{Kind: "managed", Replicas: 1, Acks: 1, Flags: []string{keepGranting}})
 	if unsafe {
 		barrier, err := os.ReadFile("../../lua/replication/barrier.lua")
 		lab.Must(t, err)
@@ -89,7 +89,7 @@ func asynchronousStandby(t *testing.T, unsafe bool) bool {
 	skipIfShort(t)
 	config := lab.Config{Kind: "managed", Ledger: true, Standby: lab.Synchronous}
 	if unsafe {
-		config.Standby = lab.Asynchronous
+		config.Standby, config.Flags = lab.Asynchronous, []string{keepGranting}
 	}
 	w := startWorkload(t, config, paced)
 	w.inject([]string{lossWithoutCache}, 400)

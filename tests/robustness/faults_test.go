@@ -169,6 +169,28 @@ var faults = map[string]func(*workload, *lab.Shard){
 	"fail zone, stop redis":   func(w *workload, _ *lab.Shard) { w.failZone(stopRedis) },
 	"fail zone, freeze redis": func(w *workload, _ *lab.Shard) { w.failZone(freezeRedis) },
 
+	"shut down primary": func(w *workload, s *lab.Shard) {
+		s.Primary.Shutdown()
+		w.prolong()
+		s.Primary.Restore()
+	},
+	// The servers must continue without the replica, whether its connection closes or not.
+	"stop replica": func(w *workload, s *lab.Shard) {
+		pick(w, outages).begin(s.Replicas[0])
+		w.newGrant(s)
+		w.probe(0)
+	},
+	"roll back and upgrade": func(w *workload, _ *lab.Shard) {
+		for _, binary := range []string{released(w.t, "CLAIMLOCK_0_7_0_BIN"), lab.Binary(w.t)} {
+			for _, server := range w.Servers {
+				server.Replace(binary)
+				w.await(&w.successes, 100, "successful operations")
+			}
+		}
+	},
+	// A server awaits a replica that has returned only from its next health check, which runs every 500 ms.
+	"settle": func(*workload, *lab.Shard) { time.Sleep(time.Second) },
+
 	"erase everything": func(w *workload, _ *lab.Shard) {
 		w.RestartServers(func() {
 			for _, s := range w.Shards {

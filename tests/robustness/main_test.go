@@ -21,6 +21,7 @@ var (
 	seed       = flag.Uint64("seed", rand.Uint64N(1e6), "seed of the fault schedules and workloads")
 	onlyFault  = flag.String("fault", "", "inject only the faults whose names contain this text")
 	noPipeline = flag.Bool("no-pipeline", false, "send no call on a Pipeline stream")
+	events     = flag.Int("events", 50, "routine events of each kind, divided among its topologies")
 )
 
 // totals counts operations and failovers only in runs that promise linearizable claims and locks.
@@ -30,6 +31,8 @@ var (
 	matrixTable   = table{header: "Topology | Acks | Ledger | Operations | No failover | Discovery | Failover | Overlapping | Empty restart | Clock steps | Control"}
 	quorumTable   = table{header: "Members | Schedule | Locks | Operations | Grants | Overlapping holders | Lost increments | Locks with a violation | The same in the control"}
 	busyTable     = table{header: "Test | Operations | PostgreSQL failovers | Violations"}
+	lossTable     = table{header: "Topology | Loss | Settings | Operations | Refused claims | Repeated keys | Locks with two holders"}
+	routineTable  = table{header: "Event | Topology | Replicas | Events | Operations | Recorded losses | Violations"}
 	measuresTable = table{header: "Measure | Result"}
 	controlsTable = table{header: "Control | Violation | Violation in the safe counterpart"}
 )
@@ -43,6 +46,8 @@ func TestMain(m *testing.M) {
 	measuresTable.add("Violations under promised faults | %d in %d operations and %d failovers", totals.violations.Load(), operations, failovers)
 	fmt.Printf("\n%s, seed %d.\n", lab.RedisVersion(), *seed)
 	matrixTable.print("Cells count the claims / locks with a violation. Bold counts are promised to be 0. The control erases all data.")
+	lossTable.print("Redis loses data. With the defaults, no key may be repeated and no lock may have two holders:")
+	routineTable.print("Routine events with the defaults, and the claims / locks that have a violation:")
 	busyTable.print("Endings and PostgreSQL faults, with the claims / locks that have a violation:")
 	quorumTable.print("Quorum locks. Bold counts are promised to be 0. One holder in 20 pauses beyond its lease.")
 	measuresTable.print("Totals and availability:")

@@ -18,7 +18,7 @@ const (
 	discoveryQuota = 2400
 )
 
-// Each configuration runs with and without the ledger.
+// Each configuration runs with and without the ledger. A row without Acks never waits; loss_test.go has the defaults.
 var configurations = []lab.Config{
 	{Kind: "managed", Replicas: 1}, {Kind: "managed", Replicas: 2, Acks: 1}, {Kind: "managed", Replicas: 1, Acks: 1},
 	{Kind: "sentinel", Replicas: 2}, {Kind: "sentinel", Replicas: 2, Acks: 1}, {Kind: "sentinel", Replicas: 2, Acks: 2},
@@ -103,6 +103,13 @@ func runRow(t *testing.T, c lab.Config) {
 					cells[i] += " FAILED"
 				}
 			})
+			isControl := s.name == "control"
+			if c.Acks == 0 {
+				c.Flags = []string{lab.NoAcks}
+			}
+			if isControl || (!s.promised && !c.Ledger) {
+				c.Flags = append(c.Flags, keepGranting)
+			}
 			c.Aliases = s.name == "discovery"
 			c.FakeClocks = slices.Contains(s.faults, "step clock")
 			counted, successes := s.promised && !c.FakeClocks, int64(200)
@@ -113,7 +120,6 @@ func runRow(t *testing.T, c lab.Config) {
 			}
 			w := startWorkload(t, c, paced)
 			failovers := w.inject(s.faults, successes)
-			isControl := s.name == "control"
 			claims, locks := w.verify(false, s.promised || (c.Ledger && !isControl)), w.verify(true, s.promised)
 			cell = fmt.Sprint(claims, " / ", locks)
 			operations.Add(w.successes.Load())

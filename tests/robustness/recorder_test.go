@@ -38,9 +38,10 @@ type recorder struct {
 	exercised   sync.Map // the features that coverage_test.go requires
 
 	tokens, successes, failures atomic.Int64
-	grants                      atomic.Int64
+	grants, refusals            atomic.Int64
 	latency                     atomic.Int64 // of a recent call, in nanoseconds
 	cancelEarly                 atomic.Bool  // cancels first attempts while they are in flight
+	expectsLoss                 atomic.Bool  // clients give up a claim that is refused after a data loss
 
 	mu         sync.Mutex
 	operations []history.Operation
@@ -100,6 +101,10 @@ func (r *recorder) do(op history.Operation) history.Operation {
 				r.latency.Store(int64(op.Return - op.Call))
 			}
 			r.record(op)
+			break
+		}
+		if r.expectsLoss.Load() && status.Code(err) == codes.ResourceExhausted && op.Action == history.Acquire && !op.Key.Lock {
+			r.refusals.Add(1)
 			break
 		}
 		if !slices.Contains(retryable, status.Code(err)) || op.Return-op.Call > lab.Timeout {

@@ -94,9 +94,13 @@ func (w *workload) busyClaim() history.Key {
 }
 func (w *workload) busyLock() history.Key { return lockKey(w.cycles.Load()/cyclesPerLock + window/2) }
 
-// finish stops the clients and reads every key, which exposes losses that no client has seen yet.
 func (w *workload) finish() {
 	w.awaitCoverage()
+	w.stopAndRead()
+}
+
+// stopAndRead stops the clients and reads every key, which exposes losses that no client has seen yet.
+func (w *workload) stopAndRead() {
 	w.stop()
 	w.background.Wait()
 	keys, seen := make(chan history.Key, len(w.operations)), map[history.Key]bool{}

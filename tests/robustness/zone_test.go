@@ -19,7 +19,8 @@ import (
 )
 
 const (
-	refuseClaims       = "--refuse-claims-after-data-loss"
+	refuseClaims       = "--refuse-claims-after-data-loss" // the default, but not in release 0.4.0
+	keepGranting       = refuseClaims + "=false"
 	refusePossibleLoss = "--refuse-claims-after-possible-data-loss"
 	largeResponse      = 300_000
 )
@@ -58,11 +59,17 @@ func TestZoneControls(t *testing.T) {
 
 func releasedIf(t *testing.T, unsafe bool, config lab.Config) lab.Config {
 	if unsafe {
-		if config.Binary = os.Getenv("CLAIMLOCK_0_4_0_BIN"); config.Binary == "" {
-			t.Fatal("set CLAIMLOCK_0_4_0_BIN to the absolute path of that release's binary")
-		}
+		config.Binary = released(t, "CLAIMLOCK_0_4_0_BIN")
 	}
 	return config
+}
+
+func released(t *testing.T, variable string) string {
+	path := os.Getenv(variable)
+	if path == "" {
+		t.Fatalf("set %s to the absolute path of that release's binary", variable)
+	}
+	return path
 }
 
 // An outage makes Redis's data unavailable, and returns the function that brings it back.

@@ -49,7 +49,7 @@ func startCluster(d *Deployment) Topology {
 }
 
 func (c *Cluster) serverFlags() []string {
-	return []string{"--redis-url", "redis+cluster://" + c.d.seedList()}
+	return c.d.redisURL("redis+cluster", c.d.seedList())
 }
 
 func (c *Cluster) Failover(s *Shard, planned bool) time.Time {

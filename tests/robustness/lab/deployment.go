@@ -7,8 +7,10 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 )
@@ -37,10 +39,13 @@ var topologies = map[string]func(*Deployment) Topology{
 // servers is the number of Claimlock servers that Start starts.
 const servers = 2
 
+// NoAcks is the flag with which a server never waits for a replica.
+const NoAcks = "--redis-replica-acks=0"
+
 type Config struct {
 	Kind       string // a key of topologies
 	Replicas   int    // per shard
-	Acks       int
+	Acks       int    // 0 leaves the server's default; see NoAcks
 	Ledger     bool
 	Standby    Standby  // of the ledger
 	Flags      []string // for `claimlock serve`
@@ -48,6 +53,7 @@ type Config struct {
 	Binary     string   // replaces the binary under test
 	Padding    int      // bytes that clients add to each stored response
 	FakeClocks bool
+	ACL        bool // limits the servers to the documented ACL on the data nodes
 	// Aliases lists proxies in a Sentinel or Cluster URL. Like DNS names, they can later lead elsewhere.
 	Aliases    bool
 	firstEpoch int
@@ -72,6 +78,7 @@ type Deployment struct {
 	nodes   []*Node  // including Sentinels
 	seeds   []*Node  // listed in a Sentinel or Cluster URL
 	aliases []*Proxy // one per seed
+	acl     string   // the arguments of ACL SETUSER
 }
 
 // Binary returns the path of the Claimlock binary under test.
@@ -88,7 +95,7 @@ func Start(t T, config Config) *Deployment {
 	binary := cmp.Or(config.Binary, Binary(t))
 	d := StartStores(t, config)
 	for range servers {
-		d.AddServer(binary, config.Acks)
+		d.AddServer(binary)
 	}
 	Await(t, "the topology to converge", d.converged)
 	return d
@@ -111,7 +118,9 @@ func NewDeployment(t T) *Deployment {
 // StartStores starts Redis and, if configured, the ledger.
 func StartStores(t T, config Config) *Deployment {
 	d := NewDeployment(t)
-	d.Config = config
+	if d.Config = config; config.ACL {
+		d.acl = documentedACL(t, config.Kind)
+	}
 	d.Topology = topologies[config.Kind](d)
 	if config.Aliases {
 		for _, n := range d.seeds {
@@ -124,6 +133,24 @@ func StartStores(t T, config Config) *Deployment {
 	}
 	d.Heal()
 	return d
+}
+
+// documentedACL returns the user that `claimlock doctor --acl` prints. Its password is the placeholder.
+func documentedACL(t T, kind string) string {
+	scheme := map[bool]string{true: "redis+cluster://", false: "redis://"}[kind == "cluster"]
+	cmd := exec.Command(Binary(t), "doctor", "--acl", "--redis-url", scheme+address(freePort(t)))
+	cmd.Env = Environ()
+	output, err := cmd.Output()
+	Must(t, err)
+	return strings.TrimPrefix(string(output), "ACL SETUSER ")
+}
+
+// redisURL returns the flags for a Redis URL, with the user if there is one.
+func (d *Deployment) redisURL(scheme, rest string) []string {
+	if d.ACL {
+		rest = "claimlock:PASSWORD@" + rest
+	}
+	return []string{"--redis-url", scheme + "://" + rest}
 }
 
 func (d *Deployment) addShard() *Shard {
@@ -172,7 +199,7 @@ type Server struct {
 
 func serverName(index int) string { return fmt.Sprint("claimlock-", index) }
 
-func (d *Deployment) AddServer(binary string, acks int) *Server {
+func (d *Deployment) AddServer(binary string, flags ...string) *Server {
 	s := &Server{GRPC: address(freePort(d.t)), HTTP: address(freePort(d.t))}
 	args := []string{binary, "serve", "--grpc-addr", s.GRPC, "--http-addr", s.HTTP}
 	if d.Redlock != "" {
@@ -181,10 +208,10 @@ func (d *Deployment) AddServer(binary string, acks int) *Server {
 	if d.Ledger {
 		args = append(args, "--ledger-url", d.Postgres.url)
 	}
-	if acks > 0 {
-		args = append(args, "--redis-replica-acks", fmt.Sprint(acks))
+	if d.Acks > 0 {
+		args = append(args, "--redis-replica-acks", fmt.Sprint(d.Acks))
 	}
-	s.process = d.newProcess(serverName(len(d.Servers)), slices.Concat(args, d.serverFlags(), d.Flags)...)
+	s.process = d.newProcess(serverName(len(d.Servers)), slices.Concat(args, d.serverFlags(), d.Flags, flags)...)
 	d.Servers = append(d.Servers, s)
 	s.Start()
 	return s
@@ -192,6 +219,13 @@ func (d *Deployment) AddServer(binary string, acks int) *Server {
 
 // Drain shuts the server down gracefully.
 func (s *Server) Drain() { s.stop(syscall.SIGTERM) }
+
+// Replace drains the server, and starts another binary with the same flags.
+func (s *Server) Replace(binary string) {
+	s.Drain()
+	s.args[0] = binary
+	s.Start()
+}
 
 func (s *Server) Start(flags ...string) {
 	s.start(flags...)

@@ -5,6 +5,7 @@ import "time"
 // managed imitates a provider's primary endpoint. As with a DNS change, a failover redirects new connections and
 // leaves existing ones on the old primary. A direct deployment has no endpoint, and is plain standalone Redis.
 type managed struct {
+	d        *Deployment
 	shard    *Shard
 	endpoint *Proxy
 	port     int
@@ -14,15 +15,15 @@ func startManaged(d *Deployment) Topology {
 	s := d.addShard()
 	s.startStopped()
 	if d.Direct {
-		return &managed{shard: s, port: s.Primary.Port}
+		return &managed{d: d, shard: s, port: s.Primary.Port}
 	}
 	endpoint := newProxy(d.t, s.Primary.Port)
 	endpoint.listen(d.t)
-	return &managed{s, endpoint, endpoint.port}
+	return &managed{d, s, endpoint, endpoint.port}
 }
 
 func (m *managed) serverFlags() []string {
-	return []string{"--redis-url", "redis://" + address(m.port)}
+	return m.d.redisURL("redis", address(m.port))
 }
 
 // Failover promotes the first replica, even if another has more data.

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/gomodule/redigo/redis"
@@ -51,6 +52,9 @@ func (d *Deployment) newDataNode() *Node {
 	}
 	n.flags("--replica-announce-port %d --repl-ping-replica-period 1", n.Port)
 	n.flags("--repl-diskless-sync-delay 0 --repl-diskless-load swapdb")
+	if d.ACL {
+		n.flags("--user %s", d.acl)
+	}
 	if d.FakeClocks {
 		n.useFakeClock()
 	}
@@ -91,6 +95,13 @@ func (n *Node) Kill() {
 	for _, p := range n.proxies {
 		p.close()
 	}
+}
+
+// Shutdown stops the node gracefully, with a snapshot for Restore.
+func (n *Node) Shutdown() {
+	n.Do("CONFIG", "SET", "save", "3600 1")
+	n.stop(syscall.SIGTERM)
+	n.Kill() // closes the proxies
 }
 
 // try sends a command, bypassing the proxy. It reconnects each time because Sentinel disconnects clients.

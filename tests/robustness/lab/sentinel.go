@@ -99,7 +99,7 @@ func (s *Sentinel) set(option string, value time.Duration) {
 }
 
 func (s *Sentinel) serverFlags() []string {
-	return []string{"--redis-url", "redis+sentinel://" + s.d.seedList() + "/" + serviceName}
+	return s.d.redisURL("redis+sentinel", s.d.seedList()+"/"+serviceName)
 }
 
 func (s *Sentinel) Failover(shard *Shard, planned bool) time.Time {

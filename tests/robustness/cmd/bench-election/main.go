@@ -45,7 +45,7 @@ func main() {
 func startClaimlock(t lab.T, members int) *lab.Deployment {
 	kind := map[int]string{1: "managed", 3: "quorum"}[members]
 	d := lab.StartStores(t, lab.Config{Kind: kind, QuorumSize: members, MaxLease: time.Minute, Direct: true})
-	d.AddServer(lab.Binary(t), 0)
+	d.AddServer(lab.Binary(t))
 	for _, n := range d.Members {
 		n.EditMarker("quarantine_end", 0) // A new member has no leases to wait for.
 	}

@@ -74,7 +74,7 @@ func run(t lab.T) {
 // startQuorum starts one server and three members with the given Redis settings.
 func startQuorum(t lab.T, durability string, settings ...any) *benchmark {
 	d := lab.StartStores(t, lab.Config{Kind: "quorum", QuorumSize: 3, MaxLease: time.Minute, Direct: true})
-	server := d.AddServer(lab.Binary(t), 0)
+	server := d.AddServer(lab.Binary(t))
 	for _, n := range d.Members {
 		if len(settings) > 0 {
 			n.Do("CONFIG", append([]any{"SET"}, settings...)...)

@@ -22,6 +22,9 @@ var (
 	baseline = flag.String("baseline", "", "absolute path of a binary to compare standalone throughput with")
 )
 
+// deleteRecords deletes the claims and locks. The servers would treat a flush as a loss of data, and stop granting.
+const deleteRecords = `for _, key in ipairs(redis.call('KEYS', 'cl:[cl]:*')) do redis.call('DEL', key) end`
+
 type setup struct {
 	name   string
 	stores *lab.Deployment
@@ -44,19 +47,20 @@ func run(t lab.T) {
 	single := lab.StartStores(t, lab.Config{Kind: "managed", Direct: true})
 	replicated := lab.StartStores(t, lab.Config{Kind: "managed", Replicas: 1, Direct: true})
 	sharded := lab.StartStores(t, lab.Config{Kind: "cluster", Direct: true})
-	standalone := setup{"standalone", single, single.AddServer(binary, 0)}
-	cluster := setup{"three shards", sharded, sharded.AddServer(binary, 0)}
+	standalone := setup{"standalone", single, single.AddServer(binary)}
+	cluster := setup{"three shards", sharded, sharded.AddServer(binary)}
 
 	var all []*benchmark
 	add := func(s setup, workload string) *benchmark {
 		all = append(all, &benchmark{setup: s, workload: workload})
 		return all[len(all)-1]
 	}
-	acks0 := add(setup{"one replica, acks 0", replicated, replicated.AddServer(binary, 0)}, "claim")
-	acks1 := add(setup{"one replica, acks 1", replicated, replicated.AddServer(binary, 1)}, "claim")
+	acks0 := add(setup{"one replica, acks 0", replicated, replicated.AddServer(binary, lab.NoAcks)}, "claim")
+	acks1 := add(setup{"one replica, acks 1", replicated, replicated.AddServer(binary, "--redis-replica-acks=1")}, "claim")
+	byDefault := add(setup{"one replica, default", replicated, replicated.AddServer(binary)}, "claim")
 	var before *benchmark
 	if *baseline != "" {
-		before = add(setup{"standalone, baseline", single, single.AddServer(*baseline, 0)}, "claim")
+		before = add(setup{"standalone, baseline", single, single.AddServer(*baseline)}, "claim")
 	}
 	standaloneClaim, clusterClaim := add(standalone, "claim"), add(cluster, "claim")
 	for _, workload := range []string{"claim --complete", "lock"} {
@@ -85,6 +89,7 @@ func run(t lab.T) {
 	fmt.Println("\n| Ratio of medians | Value |\n|---|---|")
 	ratio := func(name string, a, b []float64) { fmt.Printf("| %s | %.2f |\n", name, lab.Median(a)/lab.Median(b)) }
 	ratio("Claim throughput, acks 1 against acks 0", acks1.rates, acks0.rates)
+	ratio("Claim throughput, the default with one replica against acks 0", byDefault.rates, acks0.rates)
 	ratio("Redis CPU per claim, three shards against standalone", clusterClaim.cpu, standaloneClaim.cpu)
 	if before != nil {
 		ratio("Standalone claim throughput against the baseline", standaloneClaim.rates, before.rates)
@@ -106,7 +111,7 @@ func (b *benchmark) measure(t lab.T, duration time.Duration) (rate, cpu float64)
 	var report struct{ Done, PerSecond float64 }
 	lab.Must(t, json.Unmarshal(output, &report))
 	for _, s := range b.stores.Shards {
-		s.Primary.Do("FLUSHALL", "SYNC")
+		s.Primary.Do("EVAL", deleteRecords, 0)
 	}
 	b.stores.Heal()
 	return report.PerSecond, used * 1e6 / report.Done
