@@ -42,6 +42,10 @@ func TestLedgerFaults(t *testing.T) {
 		for _, strict := range []bool{false, true} {
 			// Only cached state survives a lossy failover, so a stalled test machine must not time out a cache write.
 			config := lab.Config{Kind: "managed", Ledger: true, Standby: s.standby, Flags: []string{"--store-timeout", "10s"}}
+			if s.name == "lagging" {
+				// A refusal after the first loss would hide whether the cache supplies the lost commits.
+				config.Flags = append(config.Flags, keepGranting)
+			}
 			if strict {
 				config.Flags = append(config.Flags, "--strict")
 			}
