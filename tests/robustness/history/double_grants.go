@@ -15,7 +15,7 @@ func DoubleGrants(operations []Operation) (keys []Key) {
 	shared, held := map[string]bool{}, map[Key][]Operation{}
 	for _, op := range operations {
 		switch {
-		case op.Outcome == Refused:
+		case op.Outcome == Refused && op.Action != Force: // A forced release ends a lost holder's block without counting it.
 		case op.Action == Forget:
 			forgotten[op.Token] = min(op.Call, cmp.Or(forgotten[op.Token], op.Call))
 			fallthrough
