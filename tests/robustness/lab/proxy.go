@@ -20,7 +20,7 @@ type Proxy struct {
 	port          int
 	target        atomic.Int32 // a change affects only new connections
 	blocked       sync.Map     // source addresses and user names
-	replacement   atomic.Pointer[[2][]byte]
+	replacements  sync.Map
 	foreignTarget atomic.Int32 // overrides target for the Claimlock servers
 	misrouted     atomic.Int64
 	reportsOldIP  atomic.Bool
@@ -38,7 +38,7 @@ func newProxy(t T, target int) *Proxy {
 }
 
 // Replace rewrites requests. The strings must have the same length.
-func (p *Proxy) Replace(from, to string) { p.replacement.Store(&[2][]byte{[]byte(from), []byte(to)}) }
+func (p *Proxy) Replace(from, to string) { p.replacements.Store(from, to) }
 
 func (p *Proxy) listen(t T) {
 	forkLock.Lock() // A starting child may still have the previous listener.
@@ -103,8 +103,8 @@ func (p *Proxy) serve(ctx context.Context, client net.Conn) {
 			data := buffer[:n]
 			if from == client {
 				scriptSent.Store(bytes.Contains(data, []byte("EVALSHA")) || bytes.Contains(data, []byte("evalsha")))
-				if r := p.replacement.Load(); r != nil {
-					data = bytes.ReplaceAll(data, r[0], r[1])
+				for from, to := range p.replacements.Range {
+					data = bytes.ReplaceAll(data, []byte(from.(string)), []byte(to.(string)))
 				}
 			} else if scriptSent.Load() && p.DropReplies.Add(-1) >= 0 {
 				return
