@@ -101,10 +101,7 @@ var faults = map[string]func(*workload, *lab.Shard){
 	// The replicas catch up first, so no configuration may lose a write.
 	"lossless failover": func(w *workload, s *lab.Shard) {
 		s.Primary.CutServers()
-		written := s.Primary.Number("replication", "master_repl_offset")
-		for _, n := range s.Replicas {
-			lab.Await(w.t, "a replica to catch up", func() bool { return n.Number("replication", "master_repl_offset") >= written })
-		}
+		s.AwaitReplicas()
 		s.Primary.Kill()
 		w.Failover(s, false)
 	},

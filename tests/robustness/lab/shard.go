@@ -29,6 +29,14 @@ func (s *Shard) synchronized() bool {
 	return primary["role"] == "master"
 }
 
+// AwaitReplicas waits until the replicas have everything that the primary has written so far.
+func (s *Shard) AwaitReplicas() {
+	written := s.Primary.Number("replication", "master_repl_offset")
+	for _, n := range s.Replicas {
+		Await(n.t, "a replica to catch up", func() bool { return n.Number("replication", "master_repl_offset") >= written })
+	}
+}
+
 // awaitPromotion records the new roles once a replica has become primary, and returns when that was seen.
 func (s *Shard) awaitPromotion() time.Time {
 	var i int

@@ -112,6 +112,8 @@ func (b *benchmark) measure(t lab.T, duration time.Duration) (rate, cpu float64)
 	lab.Must(t, json.Unmarshal(output, &report))
 	for _, s := range b.stores.Shards {
 		s.Primary.Do("EVAL", deleteRecords, 0)
+		// By default, a server would continue without a replica that is still deleting.
+		s.AwaitReplicas()
 	}
 	b.stores.Heal()
 	return report.PerSecond, used * 1e6 / report.Done
