@@ -4,6 +4,7 @@
 //! frozen shard does not delay the checks of the others.
 
 use super::commands::{self, Hello, is_out_of_memory, is_redirect, query_each};
+use super::liveness::Liveness;
 use super::memory::MemoryMonitor;
 use super::pool::Connection;
 use super::replication::NOT_REPLICATED;
@@ -23,6 +24,9 @@ use tokio_util::task::AbortOnDropHandle;
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Shorter for an unreachable shard, because its requests fail until a check succeeds.
 const UNREACHABLE_SHARD_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time limit of a check for lost data, in store timeouts.
+const DATA_CHECK_TIMEOUTS: u32 = 4;
 
 struct Monitor {
     node: Arc<Node>,
@@ -150,7 +154,7 @@ impl Store {
         results: mpsc::Sender<(Arc<Node>, Health)>,
         mut is_starting: bool,
     ) {
-        let mut was_up = false;
+        let (mut was_up, mut data_check) = (false, None);
         let is_vouched = self.assumes_noeviction.load(Ordering::Relaxed);
         let mut memory = MemoryMonitor::new(self.metrics.clone(), node.shard_name(), is_vouched);
         loop {
@@ -159,7 +163,7 @@ impl Store {
             let write = node.needs_write_check.load(Ordering::Relaxed);
             let result = match node.connection(write, deadline).await {
                 Ok(Some(conn)) => self
-                    .check(node, &conn, write, deadline)
+                    .check(node, &conn, write, deadline, &mut data_check)
                     .await
                     .map(|()| conn),
                 Ok(None) => return,
@@ -206,39 +210,50 @@ impl Store {
 
     async fn check(
         &self,
-        node: &Node,
-        conn: &Connection,
+        node: &Arc<Node>,
+        conn: &Arc<Connection>,
         write: bool,
         deadline: Instant,
+        data_check: &mut Option<(AbortOnDropHandle<()>, Liveness)>,
     ) -> RedisResult<()> {
         let role = async {
             let checked = check_role_and_clock(conn).await;
             checked.inspect_err(|_| conn.liveness.report_broken())
         };
         step(conn, deadline, role).await?;
-        // Before the test write, so that a wait for replicas also covers a new marker.
-        let history = async {
-            let history = async {
-                self.check_history(node, conn).await?;
-                self.stay_listed(node, conn).await
-            };
-            tokio::join!(history, self.check_replicas(node, conn)).0
-        };
-        // It takes several round trips, and no grant is delivered without it, so it cannot fail a check.
-        if let Err(cause) = step(conn, Instant::now() + self.timeout(), history).await {
-            tracing::debug!(target: WATCH_LOG_TARGET, %cause, "cannot check for lost data");
+        let is_first = data_check.is_none();
+        if (data_check.as_ref()).is_none_or(|(task, on)| task.is_finished() || on.is_broken()) {
+            let task = tokio::spawn(self.clone().check_data(node.clone(), conn.clone()));
+            let (task, _) =
+                data_check.insert((AbortOnDropHandle::new(task), conn.liveness.clone()));
+            // Before the test write, so that a wait for replicas also covers a new marker.
+            if is_first {
+                drop(tokio::time::timeout(self.timeout(), task).await);
+            }
         }
         let keyspace = async {
-            match self
-                .check_keyspace(node, &mut conn.connection.clone(), write)
-                .await
-            {
+            let mut connection = conn.connection.clone();
+            match self.check_keyspace(node, &mut connection, write).await {
                 // The next check uses another slot.
                 Err(error) if is_redirect(&error) => Ok(()),
                 result => result,
             }
         };
         step(conn, Instant::now() + self.timeout(), keyspace).await
+    }
+
+    /// Checks for lost data, and counts the replicas. That takes several round trips, so it runs in
+    /// the background.
+    async fn check_data(self, node: Arc<Node>, conn: Arc<Connection>) {
+        let history = async {
+            self.check_history(&node, &conn).await?;
+            self.stay_listed(&node, &conn).await
+        };
+        let both = async { tokio::join!(history, self.check_replicas(&node, &conn)).0 };
+        let deadline = Instant::now() + DATA_CHECK_TIMEOUTS * self.timeout();
+        if let Err(cause) = step(&conn, deadline, both).await {
+            tracing::debug!(target: WATCH_LOG_TARGET, %cause, "cannot check for lost data");
+        }
     }
 
     async fn check_replicas(&self, node: &Node, conn: &Connection) {

@@ -117,11 +117,16 @@ impl Replicas {
 impl Store {
     /// Confirms `node` as the primary after each missing acknowledgement. Never returns.
     pub(in crate::store) async fn confirm_primary(&self, node: &Node) {
-        let replicas = &node.replicas;
+        let (replicas, mut missing_since) = (&node.replicas, Instant::now());
         loop {
             replicas.missed.notified().await;
             let mut began = Instant::now();
-            while !self.topology.confirms(node.address()).await {
+            // The writes that were in flight at the last confirmation belong to the same event.
+            let last = *replicas.confirmed.borrow();
+            if last.is_none_or(|at| at.elapsed() > self.timeout()) {
+                missing_since = began;
+            }
+            while !self.topology.confirms(node.address(), missing_since).await {
                 tokio::time::sleep(CONFIRMATION_INTERVAL).await;
                 began = Instant::now();
             }

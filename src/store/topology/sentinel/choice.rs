@@ -205,6 +205,7 @@ mod tests {
             epoch: word[1..2].parse().unwrap(),
             peers: None,
             is_failing_over: false,
+            silence: Duration::ZERO,
             is_stuck: word.ends_with('!'),
             connection_id: (word.starts_with('x') && !word.ends_with('+')).into(),
             run_ids: ["a shared peer".to_owned()].into(),

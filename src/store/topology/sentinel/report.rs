@@ -27,6 +27,8 @@ pub(crate) struct Report {
     pub(super) is_stuck: bool,
     /// Whether this Sentinel leads a failover. The others learn of it only after the promotion.
     pub(super) is_failing_over: bool,
+    /// The time since the primary last replied to a ping. They are at most a second apart.
+    pub(super) silence: Duration,
     /// Identifies the Sentinel under any ACL, because another process needs another connection.
     pub(super) connection_id: u64,
     /// The run IDs of the primary and the peers.
@@ -83,17 +85,18 @@ impl Report {
     }
 }
 
-/// Whether most Sentinels reach `primary`, and none knows of a later failover. `listed` is their
-/// number if they may not be asked for their peers.
+/// Whether most Sentinels have recently reached `primary`, and none knows of a later failover.
+/// `listed` is their number if they may not be asked for their peers.
 pub(in crate::store::topology) fn confirm(
     reports: &[Report],
     primary: &ConnectionAddr,
+    max_silence: Duration,
     listed: usize,
 ) -> bool {
     let mut agreeing: Vec<&Report> = Vec::new();
     for report in reports {
         let is_counted = agreeing.iter().any(|it| it.is_same_sentinel(report));
-        if report.primary == *primary && !report.is_stuck && !is_counted {
+        if report.primary == *primary && report.silence <= max_silence && !is_counted {
             agreeing.push(report);
         }
     }
@@ -150,6 +153,7 @@ pub(crate) async fn query(
         peers: peers.as_ref().map(|peers| peers.iter().map(peer).collect()),
         is_stuck: flags.contains("s_down") && !flags.contains("failover_in_progress"),
         is_failing_over: flags.contains("failover_in_progress"),
+        silence: Duration::from_millis(field(&state, "last-ok-ping-reply").parse().unwrap_or(0)),
         connection_id: 0,
         run_ids: ids(servers.map(|server| field(server, "runid"))),
         data_ids: HashSet::new(),

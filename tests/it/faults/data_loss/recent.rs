@@ -265,13 +265,18 @@ async fn a_new_instance_waits_for_those_that_know_of_a_loss() {
 cases! { a_stopped_replica_delays_only_until_the_primary_is_confirmed:
     endpoint(Layout::Replicated),
     sentinel(Layout::Sentinel),
-    cluster(Layout::Cluster(1)),
+    cluster(Layout::Cluster(2)),
 }
 
 async fn a_stopped_replica_delays_only_until_the_primary_is_confirmed(layout: Layout) {
     let redis = Topology::start(layout, 1).await;
     let server = Program::ready(&redis.url(), &["--store-timeout=4s"]).await;
-    let (client, primary) = (server.coordination().await, &redis.nodes[0]);
+    let (client, shards) = (server.coordination().await, layout.shards());
+    let mut shard = 0;
+    if shards > 1 {
+        shard = cluster::shard(&redis.nodes[0], &claim_redis_key("first"), shards).await;
+    }
+    let (primary, replica) = (&redis.nodes[shard], &redis.nodes[shard + shards]);
     let waits = async |key: &str| {
         let before = primary.calls("wait").await;
         client.charge(key).await;
@@ -283,18 +288,21 @@ async fn a_stopped_replica_delays_only_until_the_primary_is_confirmed(layout: La
     };
     wait_for_acks("before").await;
 
-    redis.nodes[1].stop_process();
-    if layout == Layout::Sentinel {
-        redis.sentinels[1..]
-            .iter()
-            .for_each(RedisServer::stop_process);
+    replica.stop_process();
+    // Without these, no majority can confirm the primary.
+    let mut voters = Vec::from_iter(redis.sentinels.iter().skip(1));
+    voters.extend((shards > 1).then(|| &redis.nodes[1 - shard]));
+    if let Some(voter) = voters.first() {
+        voters.iter().for_each(|it| it.stop_process());
         let unconfirmed = client.assert_unavailable(claim("first", "a"), "STORE_UNAVAILABLE");
         unconfirmed.await;
-        redis.sentinels[1].resume_process();
+        voter.resume_process();
     }
     client.retry(claim("first", "a")).await.claimed();
-    assert!(!waits("second").await);
-    redis.nodes[1].resume_process();
+    for number in 0..10 {
+        assert!(!waits(&format!("meanwhile {number}")).await);
+    }
+    replica.resume_process();
     wait_for_acks("after").await;
     assert_eq!(listed(&server, "id").await, [""; 0]);
 }
