@@ -60,7 +60,7 @@ type CallResult = Result<Value, RedisError>;
 /// What the commands after a batch's scripts have shown.
 #[derive(Clone)]
 pub(super) struct Proof {
-    /// The sequence after the batch. `None` if it was not incremented, or needs a check.
+    /// The sequence after the batch. `None` if it was not incremented, or Redis has lost it.
     pub(super) position: RedisResult<Option<Position>>,
     /// Whether a replica that is awaited by default did not acknowledge the batch.
     pub(super) lacks_ack: bool,

@@ -56,14 +56,14 @@ func noBarrier(t *testing.T, unsafe bool) bool {
 	}
 	r := newRecorder(t, lab.Config{Kind: "managed", Replicas: 1, Acks: 1, Flags: []string{keepGranting}})
 	if unsafe {
+		barrier, err := os.ReadFile("../../lua/replication/barrier.lua")
+		lab.Must(t, err)
+		primary := r.Shards[0].Primary
+		noOp := primary.Do("SCRIPT", "LOAD", "return 1").([]byte)
+		primary.Proxy.Replace(fmt.Sprintf("%x", sha1.Sum(barrier)), string(noOp))
 		// The increment of the sequence is a write too, and so has the barrier's effect.
-		for _, script := range []string{"barrier", "sequence"} {
-			source, err := os.ReadFile("../../lua/replication/" + script + ".lua")
-			lab.Must(t, err)
-			primary := r.Shards[0].Primary
-			unreplicated := primary.Do("SCRIPT", "LOAD", strings.Replace(string(source), "\n", "\nredis.set_repl(redis.REPL_NONE)\n", 1))
-			primary.Proxy.Replace(fmt.Sprintf("%x", sha1.Sum(source)), string(unreplicated.([]byte)))
-		}
+		unreplicated := primary.Do("SCRIPT", "LOAD", "redis.set_repl(redis.REPL_NONE) return redis.call('ZADD', KEYS[1], unpack(ARGV))")
+		primary.Proxy.Replace("*6\r\n$4\r\nZADD\r\n", fmt.Sprintf("*8\r\n$7\r\nEVALSHA\r\n$40\r\n%s\r\n$1\r\n1\r\n", unreplicated))
 	}
 	violated := losesCompletion(r)
 	if r.failures.Load() == 0 {

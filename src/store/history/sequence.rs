@@ -4,7 +4,7 @@
 //! followed a write, Redis has that write too. No other instance changes the counter, and this one
 //! reads it on each new primary before it continues.
 
-use crate::store::commands::{self, is_redirect};
+use crate::store::commands::{self, is_out_of_memory, is_redirect};
 use crate::store::connector::MultiplexedConnection;
 use crate::store::topology::server::Server;
 use redis::{AsyncCommands as _, Pipeline, RedisResult, Script, Value};
@@ -64,6 +64,8 @@ struct State {
     locks: u64,
     /// The value that an increment found, if that was too low.
     setback: Option<u64>,
+    /// Whether Redis has refused an increment for lack of memory. Only the slower script gets past that.
+    needs_script: bool,
 }
 
 impl State {
@@ -213,11 +215,17 @@ pub(in crate::store) struct Position {
 impl Position {
     /// Appends an increment.
     pub(in crate::store) fn append(&self, pipeline: &mut Pipeline) {
-        let increment = pipeline.cmd("EVALSHA").arg(SCRIPT.get_hash());
-        increment.arg(1).arg(&self.round.sequence.key);
+        let sequence = &self.round.sequence;
+        if sequence.state().needs_script {
+            let script = pipeline.cmd("EVALSHA").arg(SCRIPT.get_hash());
+            script.arg(1).arg(&sequence.key);
+        } else {
+            let increment = ["XX", "INCR", "1", ""];
+            pipeline.cmd("ZADD").arg(&sequence.key).arg(&increment);
+        }
     }
 
-    /// Takes the reply to that increment. Returns `None` if the sequence needs a check.
+    /// Takes the reply to that increment. Returns `None` if the batch's writes must be retried.
     pub(in crate::store) fn advance(self, reply: RedisResult<Value>) -> RedisResult<Option<Self>> {
         let Some(mut state) = self.round.state() else {
             return Ok(None);
@@ -227,6 +235,10 @@ impl Position {
             Ok(value) => {
                 state.setback = Some(value.unwrap_or(0).saturating_sub(1));
                 state.round += 1;
+                return Ok(None);
+            }
+            Err(error) if is_out_of_memory(&error) => {
+                state.needs_script = true;
                 return Ok(None);
             }
             Err(error) => {

@@ -37,7 +37,7 @@ func newProxy(t T, target int) *Proxy {
 	return p
 }
 
-// Replace rewrites requests. The strings must have the same length.
+// Replace rewrites the bytes of requests.
 func (p *Proxy) Replace(from, to string) { p.replacements.Store(from, to) }
 
 func (p *Proxy) listen(t T) {
