@@ -123,12 +123,13 @@ test-model: ## Model-check the lock quorum, and replay the model against its scr
 	tests/spin/search.sh
 	$(nextest) ignored-model $(full)
 
-test-robustness: full-binaries go-stubs target/released/01565665/claimlock ## Check histories under faults on every topology, and print the results.
+test-robustness: full-binaries go-stubs target/released/01565665/claimlock target/released/8f129467/claimlock ## Check histories under faults on every topology, and print the results.
 	@$(needs) $(STORE)
 	npm ci --prefix tests/robustness/redlock --ignore-scripts --no-audit --no-fund
 	PATH="$(TOOLS_DIR)/$(STORE)/server:$$PATH" CLAIMLOCK_BIN=$(full-dir)/claimlock \
 		CLAIMLOCK_0_4_0_BIN=$(CURDIR)/target/released/01565665/claimlock \
-		$(go) test -timeout 55m -parallel $(or $(JOBS),4) -run '$(TEST)' $(if $(SEED),-seed $(SEED))
+		CLAIMLOCK_0_7_0_BIN=$(CURDIR)/target/released/8f129467/claimlock \
+		$(go) test -timeout 80m -parallel $(or $(JOBS),4) -run '$(TEST)' $(if $(SEED),-seed $(SEED))
 
 test-newest: test-needs all-clients ## Run the adapters' tests on each framework's newest release.
 	cargo test $(workspace) --no-run
