@@ -176,6 +176,7 @@ func TestRoutine(t *testing.T) {
 		{"clean-restart", "shut down primary", []lab.Config{single, sentinel, cluster}},
 		{"planned-failover", "settle + planned failover", []lab.Config{sentinel, {Kind: "sentinel", Replicas: 2}, cluster}},
 		{"killed-primary", "settle + kill and fail over", []lab.Config{managed, sentinel, cluster}},
+		{"isolated-primary", "settle + isolate and fail over", []lab.Config{sentinel, cluster}},
 		{"stopped-replica", "settle + stop replica", []lab.Config{managed, sentinel, cluster}},
 		{"resharding", "migrate slots", []lab.Config{cluster}},
 		{"upgrade", "roll back and upgrade", []lab.Config{single, sentinel, cluster}},
