@@ -145,7 +145,7 @@ async fn peek_replies() {
     let reply = format!("replay 1 result {LEDGER_NOW} ..");
     s.check(peek("b"), &reply).await;
     s.check_late(peek("b")).await;
-    s.lose_data().await;
+    s.scripts.redis.redis.run("FLUSHALL").await;
     s.grant(claim("a")).await;
     s.check(peek("b"), "unledgered").await;
     s.scripts.assert_header_was_seen("peek_claim");
