@@ -14,9 +14,8 @@ use std::time::Instant;
 pub(in crate::store) const SOURCE: &str = include_str!("../../../lua/replication/sequence.lua");
 pub(in crate::store) static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(SOURCE));
 
-const DAY_MS: i64 = 24 * 3600 * 1000;
-/// The key is renewed halfway through, and counts as expired a day early.
-const TTL_MS: i64 = 7 * DAY_MS;
+/// A week. The key is renewed halfway through.
+const TTL_MS: i64 = 7 * 24 * 3600 * 1000;
 /// The counter skips this much on a new primary, past the increments whose replies never arrived.
 /// A replica of the previous primary then cannot show a value that was reported from this one.
 const GAP: u64 = 1 << 24;
@@ -103,8 +102,10 @@ impl Sequence {
             (state.highest, state.setback.is_some())
         };
         let value: Option<u64> = connection.zscore(&self.key, "").await?;
-        if value.is_none() && now_ms(server) > self.state().expires_ms - DAY_MS {
-            self.forget();
+        if value.is_none() && highest > 0 {
+            // The estimate of the clock may have missed a jump.
+            let time = redis::cmd("TIME").query_async(connection).await?;
+            self.forget_if_expired(commands::parse_time(time)? / 1000);
         }
         let value = value.unwrap_or(0);
         let is_behind = has_setback || value < highest;
@@ -134,6 +135,13 @@ impl Sequence {
         state.round += 1;
     }
 
+    /// A key that has expired, as after a long pause of this process, shows no loss.
+    fn forget_if_expired(&self, now_ms: i64) {
+        if now_ms >= self.state().expires_ms {
+            self.forget();
+        }
+    }
+
     pub(super) fn reported(&self) -> Data {
         let state = self.state();
         Data {
@@ -143,8 +151,8 @@ impl Sequence {
     }
 
     pub(super) fn needs_restart(&self, reading: &Reading, server: &Arc<Server>) -> bool {
-        let state = self.state();
-        reading.is_behind || !state.is_on(server) || now_ms(server) > state.expires_ms - TTL_MS / 2
+        let (state, now_ms) = (self.state(), server.clock.not_after(Instant::now()) / 1000);
+        reading.is_behind || !state.is_on(server) || now_ms > state.expires_ms - TTL_MS / 2
     }
 
     /// Creates the counter or raises it past every earlier value, and renews its key. Its new value
@@ -155,12 +163,13 @@ impl Sequence {
         server: &Arc<Server>,
         inherited: Data,
     ) -> RedisResult<()> {
-        let (value, expires_ms) = (self.state().highest + GAP, now_ms(server) + TTL_MS);
+        let value = self.state().highest + GAP;
         let mut call = SCRIPT.key(&self.key);
-        call.arg(value).arg(expires_ms);
-        call.invoke_async::<()>(connection).await?;
+        let now_ms: i64 = call.arg(value).arg(TTL_MS).invoke_async(connection).await?;
+        // An increment may have found it gone since the reading.
+        self.forget_if_expired(now_ms);
         let mut state = self.state();
-        (state.server, state.expires_ms) = (Arc::downgrade(server), expires_ms);
+        (state.server, state.expires_ms) = (Arc::downgrade(server), now_ms + TTL_MS);
         state.highest = state.highest.max(value);
         raise(&mut state, value, inherited);
         Ok(())
@@ -170,10 +179,6 @@ impl Sequence {
         let (sequence, number) = (self.clone(), self.state().round);
         Round { sequence, number }
     }
-}
-
-fn now_ms(server: &Server) -> i64 {
-    server.clock.not_after(Instant::now()) / 1000
 }
 
 fn raise(state: &mut State, value: u64, data: Data) {
