@@ -40,8 +40,10 @@ async fn assert_new_grants(claims: Vec<Sent<ClaimRequest>>) {
     }
 }
 
+/// Excludes the health checks' script for the list of instances, which alone calls HGETALL.
 async fn scripts_run(f: &Fixture) -> usize {
-    f.redis.calls("evalsha").await as usize
+    let background = f.redis.calls("hgetall").await;
+    (f.redis.calls("evalsha").await - background) as usize
 }
 
 /// Completes the key `large` with a response of 1 MiB.
