@@ -60,7 +60,8 @@ cp -r deploy/debian "$work"
     gzip -9n $root/usr/share/man/man1/*
     printf 'claimlock (%s) stable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' \
         "$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
-    dpkg-shlibdeps $root/usr/bin/claimlock
+    # Debian's own libraries come first, because a newer compiler's libgcc may belong to no package.
+    dpkg-shlibdeps "-l/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)" $root/usr/bin/claimlock
     dpkg-gencontrol
     dpkg-deb --root-owner-group -Zgzip --build $root "$out"
 )
