@@ -76,7 +76,7 @@ pub(in crate::cli) struct Init {
 
 impl Init {
     pub(in crate::cli) fn run(mut self) -> Result<ExitCode, Error> {
-        let service = self.kubernetes.as_deref().map(kubernetes::service);
+        let service = self.kubernetes.as_deref().map(kubernetes::headless_service);
         self.hosts.extend(service);
         self.validate()?;
         let settings = self.settings.load()?;
@@ -88,7 +88,7 @@ impl Init {
         };
         let (mut files, mut steps) = (Files::default(), Vec::new());
         let (mut server, mut operator) = (Directory::default(), Directory::default());
-        let mut warnings = stores::add_redis_and_ledger(&settings, &mut server)?;
+        let mut warnings = stores::add_redis_and_ledger(&self, &settings, &mut server)?;
         let rejected = certificate.rejected_names(&names);
         if !rejected.is_empty() {
             let names = rejected.join(", ");

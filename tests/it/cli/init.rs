@@ -74,7 +74,6 @@ async fn bad_input_writes_nothing() {
     for (flags, cause) in [
         ("--host a".to_owned(), "--redis-url: is required"),
         ("--redis-url redis://r".into(), "--host"),
-        ("--host a --redis-url unix:/r".into(), "own Redis"),
         ("--host a --redis-url redis://u:***@r".into(), "placeholder"),
         (
             "--kubernetes Shop --redis-url redis://r".into(),
@@ -138,6 +137,36 @@ async fn bad_input_writes_nothing() {
 }
 
 #[tokio::test]
+async fn machines_must_share_their_stores() {
+    let redis = "redis://localhost redis://LOCALHOST.:1 redis://db.localhost redis://ip6-localhost \
+        redis://localhost.localdomain rediss://127.8.9.1 redis://127.1 redis://0.0.0.0 redis://[::1] \
+        redis://[::ffff:127.0.0.1] unix:/r redis+sentinel://s,localhost/m redis+cluster://n,[::1]";
+    let ledger = "u@localhost/d u@db,127.0.0.2/d u@[::1]/d u@/d?host=/run/postgresql \
+        u@db/d?hostaddr=127.0.0.1";
+    let redis = redis.split(' ').map(|url| ("--redis-url", url.to_owned()));
+    let with_redis = |url| format!("postgres://{url} --redis-url redis://r");
+    let ledger = ledger
+        .split(' ')
+        .map(|url| ("--ledger-url", with_redis(url)));
+    for (flag, url) in redis.chain(ledger) {
+        let sh = shell();
+        for machines in ["--host a,b", "--host a,127.0.0.1", "--kubernetes pay"] {
+            let line = format!("init d {machines} {flag} {url}");
+            sh.fails(2, &line, &[flag, "its own store"]).await;
+        }
+        sh.exits(0, &format!("init d --host a {flag} {url}")).await;
+        let one_machine = format!("init e --host 127.0.0.1,127.0.0.2 {flag} {url}");
+        sh.exits(0, &one_machine).await;
+    }
+    // A steps database may be behind each host's own pooler, and grants nothing.
+    let shared = "--redis-url redis://localhost:127.0.0.1@localhost-1.example.com \
+        --ledger-url postgres://localhost@10.0.0.1/d --steps-database-url postgres://u@localhost/d";
+    shell()
+        .exits(0, &format!("init d --host a,b {shared}"))
+        .await;
+}
+
+#[tokio::test]
 async fn script_update_keeps_hosts_edits_and_secrets() {
     let sh = shell();
     sh.exits(0, &format!("init d --host a,::1 {STORES}")).await;
@@ -179,6 +208,8 @@ async fn certificate_names_both_services() {
     sh.exits(0, &format!("init d --kubernetes pay {STORES}"))
         .await;
     verify_all("pay").await;
+    let variables = sh.read("d/application/claimlock.env");
+    assert_contains(&variables, &["=https://claimlock-headless.pay.svc:7420"]);
 
     // Like that of an earlier release, the certificate now lacks names of the Secret's namespace.
     let secret = "d/kubernetes/secret.json";
@@ -192,14 +223,11 @@ async fn certificate_names_both_services() {
     sh.exits(0, "renew-certificate numeric").await;
 
     // The user's own certificate needs only the name that the clients' files use.
-    sh.exits(0, &format!("init own --host claimlock.pay.svc {STORES}"))
-        .await;
+    let own = format!("init own --host claimlock-headless.pay.svc {STORES}");
+    sh.exits(0, &own).await;
     let tls = "--tls-cert-file own/server/tls.crt --tls-key-file own/server/tls.key --ca-file own/ca/ca.crt";
     let init = format!("init e --kubernetes pay {tls} {STORES}");
-    assert_contains(
-        &sh.exits(0, &init).await.stderr,
-        &["claimlock-headless.pay.svc"],
-    );
+    assert_contains(&sh.exits(0, &init).await.stderr, &["claimlock.pay.svc"]);
 }
 
 #[tokio::test]

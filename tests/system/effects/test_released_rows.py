@@ -368,7 +368,7 @@ def test_record_resends(shop):
 @records
 def test_record_init(tmp_path):
     database = "--steps-database-url=postgres://postgres@127.0.0.1:1/recorded_database"
-    for name, flag in (("hosts", "--host=127.0.0.1"), ("helm", "--kubernetes=shop")):
-        run(find_binary(), "init", tmp_path / name, flag, database, "--redis-url=redis://127.0.0.1:1")
+    for name, flag, redis in (("hosts", "--host=127.0.0.1", "127.0.0.1:1"), ("helm", "--kubernetes=shop", "redis")):
+        run(find_binary(), "init", tmp_path / name, flag, database, f"--redis-url=redis://{redis}")
     files = {str(path.relative_to(tmp_path)): path for path in sorted(tmp_path.rglob("*")) if path.is_file()}
     save("init", {name: path.read_text().replace(str(tmp_path), "/srv") for name, path in files.items()})

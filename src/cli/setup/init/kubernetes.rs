@@ -24,8 +24,9 @@ pub(super) fn parse_namespace(text: &str) -> Result<String, &'static str> {
     }
 }
 
-pub(super) fn service(namespace: &str) -> String {
-    format!("claimlock.{namespace}.svc")
+/// The clients' address. The cluster IP would send them to a failed node for longer than a lease.
+pub(super) fn headless_service(namespace: &str) -> String {
+    format!("claimlock-headless.{namespace}.svc")
 }
 
 /// Every DNS name of the chart's two Services, in a cluster with the default domain.

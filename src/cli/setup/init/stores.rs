@@ -1,16 +1,18 @@
 //! The settings for Redis and PostgreSQL. Every file that they name is copied into the deployment.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use percent_encoding::percent_encode;
 
+use super::Init;
 use super::certificate::read_ca;
 use super::files::{Directory, read};
 use crate::app;
 use crate::application::setup;
 use crate::config::Config;
 use crate::ledger::Schema;
-use crate::redis_endpoint::SENTINEL_PASSWORD_FILE;
+use crate::redis_endpoint::{Endpoint, SENTINEL_PASSWORD_FILE};
 use claimlock_common::postgres::connection_string::{ConnectionString, PARAMETERS, PASSWORD_FILE};
 use claimlock_common::settings::{LedgerUrl, SettingsError, URL_VALUE};
 use claimlock_common::tls;
@@ -22,8 +24,58 @@ fn invalid(setting: &str, problem: impl std::fmt::Display) -> SettingsError {
     SettingsError::new(format!("--{setting}: {problem}"))
 }
 
+/// Whether each machine would take this host or socket for its own.
+fn is_local(host: &str) -> bool {
+    let is_own = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
+    let host = host.trim().trim_end_matches('.');
+    // `Host` reads the short forms that resolvers accept, such as 127.1.
+    match (
+        host.trim_matches(['[', ']']).parse(),
+        url::Host::parse(host),
+    ) {
+        (Ok(ip), _) => is_own(IpAddr::to_canonical(&ip)),
+        (_, Ok(url::Host::Ipv4(ip))) => is_own(ip.into()),
+        (_, Ok(url::Host::Domain(name))) => {
+            let first = name.split('.').next().unwrap_or_default();
+            let aliases = [
+                "localhost",
+                "localhost4",
+                "localhost6",
+                "ip6-localhost",
+                "ip6-loopback",
+            ];
+            aliases.contains(&first) || name.ends_with(".localhost")
+        }
+        _ => host.is_empty() || host.starts_with(['/', '@']),
+    }
+}
+
+/// Refuses a store that would be another one on each of the deployment's machines.
+fn require_shared<'a>(
+    init: &Init,
+    setting: &str,
+    hosts: impl IntoIterator<Item = &'a str>,
+    warnings: &mut Vec<String>,
+) -> Result<(), SettingsError> {
+    if !hosts.into_iter().any(is_local) {
+        return Ok(());
+    }
+    let problem = "has a loopback address or a Unix socket, which gives each host or pod its own \
+                   store, and each would grant the same key";
+    let is_one_machine = init.hosts.len() == 1 || init.hosts.iter().all(|host| is_local(host));
+    if init.kubernetes.is_some() || !is_one_machine {
+        let fix = "use the address at which all instances reach the one store";
+        return Err(invalid(setting, format!("{problem}; {fix}")));
+    }
+    warnings.push(format!(
+        "--{setting} {problem}; change it before you add a host"
+    ));
+    Ok(())
+}
+
 /// Returns warnings.
 pub(super) fn add_redis_and_ledger(
+    init: &Init,
     settings: &Config,
     server: &mut Directory,
 ) -> Result<Vec<String>, SettingsError> {
@@ -33,9 +85,6 @@ pub(super) fn add_redis_and_ledger(
         Some(url) if url.expose().contains(SENTINEL_PASSWORD_FILE) => {
             Err("write the Sentinels' password in the URL, as sentinel_password")
         }
-        Some(url) if url.expose().to_ascii_lowercase().starts_with("unix:") => {
-            Err("a Unix socket would give each host its own Redis; use a network address")
-        }
         Some(url) => Ok(url),
     };
     let url = url.map_err(|problem| invalid("redis-url", problem))?;
@@ -43,13 +92,11 @@ pub(super) fn add_redis_and_ledger(
     if !url.is_tls() {
         warnings.push("--redis-url does not use TLS; prefer rediss://".to_owned());
     }
-    if ["localhost", "127.0.0.1", "[::1]"]
-        .iter()
-        .any(|host| url.to_string().contains(host))
-    {
-        let risk = "instances that reach different Redis servers grant each key twice";
-        warnings.push(format!("--redis-url is a loopback address; {risk}"));
-    }
+    let endpoint = Endpoint::parse(url.expose()).map_err(|why| invalid("redis-url", why))?;
+    let node = url::Url::parse(&endpoint.node_url).map_err(|why| invalid("redis-url", why))?;
+    let hosts = endpoint.hosts.iter().map(|(host, _)| host.as_str());
+    let hosts = hosts.chain([node.host_str().unwrap_or_default()]);
+    require_shared(init, "redis-url", hosts, &mut warnings)?;
     server.set_file("redis-url-file", "redis-url", format!("{}\n", url.expose()));
     let access = settings.redis_access.clone();
     if let Some((certificate, key)) = &access.identity_files
@@ -88,6 +135,9 @@ pub(super) fn add_redis_and_ledger(
         }
         Schema::at(&options).map_err(|problem| invalid("ledger-url", problem))?;
         let mut parameters = as_written("ledger-url", url, &mut warnings)?;
+        let hosts = parameters.get("hostaddr").or(parameters.get("host"));
+        let hosts = hosts.unwrap_or_default().split(',');
+        require_shared(init, "ledger-url", hosts, &mut warnings)?;
         if let Some(password) = &settings.ledger.password {
             set_password(&mut parameters, password);
         }
