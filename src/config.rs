@@ -69,6 +69,8 @@ pub struct Config {
     pub insecure: bool,
     /// The accepted credentials; `None` disables authentication.
     pub credentials_file: Option<PathBuf>,
+    /// Whether a non-loopback address is allowed without authentication.
+    pub no_credentials: bool,
     /// The Redis URL; `None` starts the embedded store.
     pub redis_url: Option<RedisUrl>,
     /// Credentials and TLS files for Redis.
@@ -188,6 +190,8 @@ pub(crate) struct LoadedConfig {
     pub warnings: Vec<Warning>,
     /// Whether the settings only say how to reach servers, so that the defaults describe none.
     pub is_for_client: bool,
+    /// The error of a server that would be open to other machines.
+    protection: Result<(), SettingsError>,
 }
 
 /// The flags and variables of the server.
@@ -208,6 +212,13 @@ impl SettingsArgs {
     ///
     /// If a file cannot be read or a setting is invalid.
     pub(crate) fn read(&self) -> Result<LoadedConfig, SettingsError> {
+        let loaded = self.read_without_listening()?;
+        loaded.protection.clone()?;
+        Ok(loaded)
+    }
+
+    /// For a command that opens no port. It may run in an image, which sets a public address.
+    pub(crate) fn read_without_listening(&self) -> Result<LoadedConfig, SettingsError> {
         let file = read_file(&self.flags.0)?;
         resolve::load(&self.flags.0, &file)
     }
@@ -255,6 +266,9 @@ impl AllSettingsArgs {
             || lock_quorum.is_some();
         let is_elsewhere = file.client.contains_key("endpoint") || !is_local(&client.endpoint);
         server.is_for_client = file.server.is_empty() && !names_store && is_elsewhere;
+        if !server.is_for_client {
+            server.protection.clone()?;
+        }
         Ok((server, client))
     }
 

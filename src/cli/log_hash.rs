@@ -73,7 +73,7 @@ pub(in crate::cli) fn hide_unused_settings(command: clap::Command) -> clap::Comm
 
 impl LogHash {
     pub(in crate::cli) fn run(self) -> Result<ExitCode, Error> {
-        let encryptor = self.settings.read()?.settings.encryptor;
+        let encryptor = self.settings.read_without_listening()?.settings.encryptor;
         // An empty variable is treated as unset.
         let tenant = match self.tenant.as_str() {
             "" => "default",

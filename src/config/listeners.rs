@@ -1,10 +1,8 @@
 //! Settings of the listening ports: addresses, authentication, connections and graceful shutdown.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Config, tls};
+use super::Config;
 use claimlock_common::settings::setting::{Setting, Topic};
 use claimlock_common::settings::sources::Sources;
 use claimlock_common::settings::{SettingsError, values};
@@ -39,7 +37,7 @@ pub(super) const AUTHENTICATION: Topic = Topic {
     settings: &[CREDENTIALS_FILE, NO_CREDENTIALS],
 };
 
-const CREDENTIALS_FILE: Setting = Setting::new(
+pub(super) const CREDENTIALS_FILE: Setting = Setting::new(
     "credentials-file",
     "PATH",
     "TOML file of accepted credentials, reloaded on change. Create one with `claimlock \
@@ -48,7 +46,7 @@ const CREDENTIALS_FILE: Setting = Setting::new(
 .if_unset("no authentication")
 .security_critical();
 
-const NO_CREDENTIALS: Setting = Setting::switch(
+pub(super) const NO_CREDENTIALS: Setting = Setting::switch(
     "no-credentials",
     "Allow a non-loopback address without authentication. Ignored if --credentials-file is set",
 );
@@ -134,25 +132,37 @@ pub(super) const MAX_STREAM_DURATION: Setting = Setting::new(
 .default("25s")
 .range("1s", "30d");
 
-fn is_exposed(address: SocketAddr) -> bool {
-    !address.ip().to_canonical().is_loopback()
-}
-
-pub(super) fn credentials_file(
-    sources: &mut Sources,
-    grpc_addr: SocketAddr,
-) -> Result<Option<PathBuf>, SettingsError> {
-    let file = sources.optional(&CREDENTIALS_FILE, values::path)?;
-    let opted_out = sources.switch(&NO_CREDENTIALS)?;
-    if file.is_none() && is_exposed(grpc_addr) && !opted_out {
-        return Err(sources.conflict(
-            &GRPC_ADDR,
-            &NO_CREDENTIALS,
-            "a non-loopback address requires authentication; set --credentials-file, or \
-             --no-credentials if the network restricts access",
-        ));
+/// Refuses an address that other machines can reach, unless it has TLS and authentication or opts out.
+pub(super) fn require_protection(
+    sources: &Sources,
+    settings: &Config,
+) -> Result<(), SettingsError> {
+    let needs = [
+        (
+            settings.tls.is_none() && !settings.insecure,
+            "TLS (--tls-cert-file and --tls-key-file)",
+            "--insecure (CLAIMLOCK_INSECURE=true)",
+        ),
+        (
+            settings.credentials_file.is_none() && !settings.no_credentials,
+            "authentication (--credentials-file)",
+            "--no-credentials (CLAIMLOCK_NO_CREDENTIALS=true)",
+        ),
+    ];
+    let (missing, opt_outs): (Vec<_>, Vec<_>) = (needs.into_iter())
+        .filter_map(|(is_missing, need, opt_out)| is_missing.then_some((need, opt_out)))
+        .unzip();
+    let address = settings.grpc_addr;
+    if missing.is_empty() || address.ip().to_canonical().is_loopback() {
+        return Ok(());
     }
-    Ok(file)
+    let problem = format!(
+        "the non-loopback address {address} requires {}. For a new deployment, claimlock init \
+         creates these files. For a trial, or if a proxy or the network protects the port, set {}",
+        missing.join(" and "),
+        opt_outs.join(" and ")
+    );
+    Err(sources.invalid(&GRPC_ADDR, &problem))
 }
 
 /// Reads a duration for which `0s` means unlimited.
@@ -171,14 +181,6 @@ pub(super) fn validate(sources: &Sources, settings: &Config) -> Result<(), Setti
     }
     if settings.grpc_addr == settings.http_addr && settings.grpc_addr.port() != 0 {
         return Err(sources.conflict(&GRPC_ADDR, &HTTP_ADDR, "the addresses must differ"));
-    }
-    if is_exposed(settings.grpc_addr) && settings.tls.is_none() && !settings.insecure {
-        return Err(sources.conflict(
-            &GRPC_ADDR,
-            &tls::INSECURE,
-            "a non-loopback address requires TLS; set --tls-cert-file and --tls-key-file, or \
-             --insecure if a proxy terminates TLS",
-        ));
     }
     Ok(())
 }

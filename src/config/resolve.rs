@@ -44,6 +44,7 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
         }
     }
     Ok(LoadedConfig {
+        protection: listeners::require_protection(&sources, &settings),
         settings,
         effective: sources.effective,
         is_for_client: false,
@@ -69,7 +70,8 @@ fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
         http_api: !sources.switch(&listeners::NO_HTTP_API)?,
         tls: tls::read(sources)?,
         insecure: sources.switch(&tls::INSECURE)?,
-        credentials_file: listeners::credentials_file(sources, grpc_addr)?,
+        credentials_file: sources.optional(&listeners::CREDENTIALS_FILE, values::path)?,
+        no_credentials: sources.switch(&listeners::NO_CREDENTIALS)?,
         redis_url: store::redis_url(sources)?,
         redis_access: store::redis_access(sources)?,
         redis_connections: sources.count(&store::CONNECTIONS)?,

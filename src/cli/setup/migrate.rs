@@ -47,7 +47,7 @@ pub(in crate::cli) fn hide_unused_settings(command: clap::Command) -> clap::Comm
 
 impl Migrate {
     pub(in crate::cli) async fn run(self) -> Result<ExitCode, Error> {
-        let loaded = self.settings.read()?;
+        let loaded = self.settings.read_without_listening()?;
         let Some(url) = &loaded.settings.ledger.url else {
             return Err(Error::Settings(SettingsError::new(
                 "ledger-url is not set: pass the PostgreSQL URL with --ledger-url",

@@ -9,13 +9,13 @@ fn public_address_requires_tls_and_auth() {
     for address in ["0.0.0.0:7420", "[::]:7420", "192.0.2.1:0"] {
         let config = |flags: &str| home.config(&format!("--grpc-addr={address} {flags}"));
         let message = [address, "--tls-cert-file", "--tls-key-file", "--insecure"];
+        config("").assert_rejected(&["claimlock init", "--insecure", "--no-credentials"]);
         config("--no-credentials").assert_rejected(&message);
         config("--insecure").assert_rejected(&[address, "--credentials-file", "--no-credentials"]);
         for flags in [
             "--insecure --no-credentials",
             "--insecure --credentials-file=c.toml",
             &format!("{tls} --no-credentials"),
-            // The container image sets `insecure`, and may then be given a certificate.
             &format!("{tls} --no-credentials --insecure"),
         ] {
             assert_eq!(config(flags).code, 0, "{address} {flags}");
