@@ -17,6 +17,7 @@ def test_the_unit_is_valid_and_its_command_serves_from_the_state_directory(tmp_p
     assert "claimlock.service" not in verified.stdout + verified.stderr
 
     settings = dict(re.findall(r"^(\w+)=(.*)$", unit, re.MULTILINE))
+    assert settings["OOMPolicy"] == "continue"
     command, env = settings["ExecStart"].split(), dict([settings["Environment"].split("=")], PATH=os.environ["PATH"])
     config.write_text("misspelt = true\n")
     assert attempt(*command, env=env, timeout=60).returncode == int(settings["RestartPreventExitStatus"])
