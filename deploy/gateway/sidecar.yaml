@@ -1,4 +1,6 @@
 # An application with `claimlock gateway` as its sidecar; see docs/gateway.md. Replace both images, the endpoint and the scope.
+# Its token and CA come from `claimlock init`:
+#   kubectl create secret generic claimlock-client --from-file=deployment/application
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -33,8 +35,11 @@ spec:
             - --max-memory=128MiB
             - --log-format=json
           env:
-            # For TLS and authentication, also mount and set CLAIMLOCK_CA_FILE and CLAIMLOCK_CREDENTIAL_FILE.
-            - {name: CLAIMLOCK_ENDPOINT, value: "http://claimlock.claimlock.svc:7420"}
+            - {name: CLAIMLOCK_ENDPOINT, value: "https://claimlock-headless.claimlock.svc:7420"}
+            - {name: CLAIMLOCK_CA_FILE, value: /run/secrets/claimlock/ca.crt}
+            - {name: CLAIMLOCK_CREDENTIAL_FILE, value: /run/secrets/claimlock/token}
+          volumeMounts:
+            - {name: claimlock, mountPath: /run/secrets/claimlock, readOnly: true}
           ports:
             - {name: http, containerPort: 8080}
             - {name: admin, containerPort: 8081}
@@ -56,6 +61,8 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
+      volumes:
+        - {name: claimlock, secret: {secretName: claimlock-client}}
 ---
 apiVersion: v1
 kind: Service

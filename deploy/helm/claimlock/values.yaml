@@ -58,6 +58,10 @@ lockQuorum:
   # The longest lease, and how long a restarted member cannot vote. Default: 60s.
   maxLease: ""
 
+# The chart requires both `tls` and `auth`; `claimlock init --kubernetes` writes them. With `insecure: true`, it runs without
+# whichever is missing, for a trial or behind a service mesh. Without `auth`, anyone who can connect is then an administrator.
+insecure: false
+
 # TLS on the gRPC port.
 tls:
   # With the keys tls.crt and tls.key.
@@ -65,7 +69,7 @@ tls:
   # Enables mutual TLS.
   clientCaSecret: {name: "", key: ca.crt}
 
-# Use either a credentials file or service accounts. With neither, authentication is disabled.
+# Use either a credentials file or service accounts.
 auth:
   credentialsSecret: {name: "", key: credentials.toml}
   serviceAccounts:
@@ -97,7 +101,8 @@ cli:
 encryption:
   keysSecret: {name: "", key: keys}
 
-# The server's configuration file: settings from docs/configuration.md, and `tenants`. Visible in a pod annotation.
+# The server's configuration file: settings from docs/configuration.md, and `tenants`. It is visible in a pod
+# annotation, so a password is refused.
 config:
   strict: true
   log-format: json
@@ -139,7 +144,7 @@ podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
 
-# Default: the scheduler's own constraints, which spread the pods over nodes, and over zones if the nodes have them.
+# Default: a preference for different nodes, and on Kubernetes 1.31+ a pod anti-affinity that prefers different zones.
 # An entry without a labelSelector selects this release's pods; with ScheduleAnyway, only those of the same revision.
 topologySpreadConstraints: []
 
@@ -198,7 +203,7 @@ priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {}
-# For example, the OTEL_* variables.
+# For example, the OTEL_* variables. Passwords, tokens and OTLP headers need `valueFrom`.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -71,13 +71,15 @@ def namespace(cluster):
     return cluster.namespace()
 
 
-def try_install(namespace, chart, *settings, values=""):
+def try_install(namespace, chart, *settings, values="", insecure=True):
     options = [setting if setting.startswith("--") else f"--set={setting}" for setting in settings]
+    # The released chart, which is a directory, has no such value.
+    options += ["--set=insecure=true"] * (insecure and chart.is_file())
     return namespace.helm("upgrade", "--install", "claimlock", chart, "--values=-", *options, input=values)
 
 
-def install(namespace, chart, *settings, values=""):
-    result = try_install(namespace, chart, *settings, values=values)
+def install(namespace, chart, *settings, **options):
+    result = try_install(namespace, chart, *settings, **options)
     assert result.returncode == 0, result.stderr
 
 
@@ -85,7 +87,29 @@ def assert_probes_pass(container):
     assert all(container.probe(kind) for kind in ["startup", "liveness", "readiness"])
 
 
-def test_the_default_is_one_instance_that_keeps_its_data(namespace, chart, tmp_path):
+@pytest.mark.parametrize(
+    ("settings", "missing"),
+    [
+        ([], ["TLS", "authentication"]),
+        ([REDIS, "service.type=LoadBalancer"], ["TLS", "authentication"]),
+        (["tls.certSecret.name=a"], ["authentication"]),
+        (["auth.serviceAccounts.enabled=true"], ["TLS"]),
+        (["tls.certSecret.name=a,auth.credentialsSecret.name=a"], []),
+        (["config.tls-cert-file=/a,extraEnv[0].name=CLAIMLOCK_CREDENTIALS_FILE,extraEnv[0].value=/a"], []),
+    ],
+    ids=str,
+)
+def test_tls_and_authentication_are_required(namespace, chart, released, settings, missing):
+    fresh = try_install(namespace, chart, *settings, "--dry-run=server", insecure=False)
+    install(namespace, released, *settings)
+    upgrade = try_install(namespace, chart, "--reuse-values", insecure=False)
+    for result in [fresh, upgrade]:
+        assert re.findall(r"(TLS|authentication) \(", result.stderr) == missing
+        assert (result.returncode != 0, "claimlock init" in result.stderr) == (bool(missing), bool(missing))
+    install(namespace, chart, "--reuse-values")
+
+
+def test_the_quick_start_is_one_instance_that_keeps_its_data(namespace, chart, tmp_path):
     install(namespace, chart)
     (pod,) = namespace.pods(1)
     (version,) = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)
@@ -114,13 +138,18 @@ def test_the_values_and_secret_of_init_work(namespace, chart, certificates, tmp_
     ):
         shop = f"postgres://shop:secret@127.0.0.1:{shop_port}/shop"
         tls = f"sslmode=verify-full&sslrootcert={ca}&sslcert={cert}&sslkey={key}"
-        flags = f"""--kubernetes {namespace.name} --redis-url rediss://:secret@127.0.0.1:{redis_port}
+        flags = f"""--kubernetes {namespace.name} --redis-url rediss://:secret@stores.test:{redis_port}
             --redis-ca-file {ca} --redis-cert-file {cert} --redis-key-file {key} --steps-database-url {shop}
-            --ledger-url postgres://claimlock:secret@127.0.0.1:{ledger_port}/claimlock?{tls}"""
+            --ledger-url postgres://claimlock:secret@stores.test:{ledger_port}/claimlock?{tls}"""
         run(os.environ["CLAIMLOCK_BIN"], "init", directory, *flags.split())
         run("psql", shop, "-f", directory / "database.sql")
+        # init refuses loopback, but these pods run on the stores' machine.
+        url = json.loads(secret.read_text())["data"]["redis-url"]
+        local_url = base64.b64encode(base64.b64decode(url).replace(b"stores.test", b"127.0.0.1")).decode()
+        secret.write_text(secret.read_text().replace(url, local_url))
+        values = (directory / "kubernetes/values.yaml").read_text().replace("stores.test", "127.0.0.1")
         namespace.kubectl("create", "-f", secret)
-        install(namespace, chart, values=(directory / "kubernetes/values.yaml").read_text())
+        install(namespace, chart, values=values, insecure=False)
         assert namespace.get("prometheusrule", "claimlock")
         assert namespace.get("servicemonitor", "claimlock")
         run(os.environ["CLAIMLOCK_BIN"], "renew-certificate", directory, "--host", "127.0.0.1")
@@ -166,6 +195,7 @@ def test_the_documented_production_values_work(namespace, chart, certificates, t
             "ledger.clientCertSecret.name=claimlock-postgres",
             "tls.clientCaSecret.name=claimlock-tls,cli.tokenSecretName=doctor",
             values=values,
+            insecure=False,
         )
         pods = namespace.pods(3)
         containers = [stack.enter_context(run_pod(namespace, pod, tmp_path / pod["metadata"]["name"])) for pod in pods]
@@ -296,7 +326,7 @@ def test_the_store_cannot_change_in_a_rolling_update(namespace, chart, before, a
     refused = try_install(namespace, chart, *after)
     assert refused.returncode != 0
     # Tools that apply rendered manifests are stopped by the API server.
-    manifests = namespace.helm("template", "claimlock", chart, *(f"--set={setting}" for setting in after)).stdout
+    manifests = namespace.helm("template", "claimlock", chart, "--set", ",".join(["insecure=true", *after])).stdout
     with pytest.raises(AssertionError, match="field is immutable"):
         namespace.kubectl("apply", "--dry-run=server", "--filename=-", input=manifests)
 
@@ -358,18 +388,24 @@ def test_a_config_typo_spares_old_pods(namespace, chart, previous, request, tmp_
     assert (rollback.returncode, namespace.get("deployment", "claimlock")["spec"]) == (0, spec), rollback.stderr
 
 
-def spread_constraints(namespace):
-    return namespace.get("deployment", "claimlock")["spec"]["template"]["spec"].get("topologySpreadConstraints")
+def placement(namespace):
+    pod = namespace.get("deployment", "claimlock")["spec"]["template"]["spec"]
+    return pod.get("topologySpreadConstraints"), pod.get("affinity")
 
 
-def test_an_upgrade_leaves_spreading_to_the_scheduler(namespace, chart, released):
+def test_spreading_is_explicit_by_default(namespace, chart, released):
     # A release that was first installed before 0.7.0 can still have the default of that time among its values.
     soft = {"maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
-    carried = [soft | {"topologyKey": key} for key in ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]]
+    keys = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]
+    carried = [soft | {"topologyKey": key} for key in keys]
     install(namespace, released, REDIS, values=json.dumps({"topologySpreadConstraints": carried}))
     for values in ["--reuse-values", REDIS]:
         install(namespace, chart, values)
-        assert spread_constraints(namespace) is None
+        (nodes,), affinity = placement(namespace)
+        (zones,) = affinity["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+        terms = [(term["topologyKey"], term["matchLabelKeys"]) for term in [nodes, zones["podAffinityTerm"]]]
+        assert (terms, nodes.items() >= soft.items()) == ([(key, ["pod-template-hash"]) for key in keys], True)
+    namespace.pods(3)
 
 
 def test_own_spread_constraints_are_kept(namespace, chart, released):
@@ -377,10 +413,10 @@ def test_own_spread_constraints_are_kept(namespace, chart, released):
     hard = soft | {"whenUnsatisfiable": "DoNotSchedule"}
     selective = soft | {"topologyKey": "rack", "labelSelector": {"matchLabels": {"team": "payments"}}}
     install(namespace, released, REDIS, values=json.dumps({"topologySpreadConstraints": [soft, hard, selective]}))
-    expected = spread_constraints(namespace)
-    assert [constraint.get("matchLabelKeys") for constraint in expected] == [["pod-template-hash"], None, None]
+    expected = placement(namespace)
+    assert [constraint.get("matchLabelKeys") for constraint in expected[0]] == [["pod-template-hash"], None, None]
     install(namespace, chart, "--reuse-values")
-    assert spread_constraints(namespace) == expected
+    assert placement(namespace) == expected
     # The API server admits the new revision's first pod.
     namespace.pods(3)
 
@@ -401,7 +437,9 @@ def test_doctor_with_a_separate_client_ca(namespace, chart, certificates, tmp_pa
 @pytest.mark.parametrize(("mode", "server_side"), [("enabled", "true"), ("external", "false")])
 def test_upgrades_keep_the_autoscaled_count(namespace, chart, released, mode, server_side):
     scaling = f"--set={REDIS},autoscaling.{mode}=true,replicas=1"
-    assert "\n  replicas:" not in run("helm", "template", chart, scaling, env=namespace.cluster.env)
+    assert "\n  replicas:" not in run(
+        "helm", "template", chart, scaling, "--set=insecure=true", env=namespace.cluster.env
+    )
     install(namespace, released, REDIS, "replicas=3", f"--server-side={server_side}")
     for count, scaled in [(3, 3), (3, 5), (5, 4), (4, 4)]:
         install(namespace, chart, "--reuse-values", scaling)
@@ -452,6 +490,36 @@ def test_invalid_values_are_refused(namespace, chart, settings, named):
     assert named in result.stderr
 
 
+def variable(name, value):
+    return {"extraEnv": [{"name": name, "value": value}]}
+
+
+@pytest.mark.parametrize(
+    ("values", "safe"),
+    [
+        ({"config": {"steps-database-url": "postgres://u:SECRET@a:1/d"}}, ("u:SECRET", "u")),
+        ({"config": {"steps-database-url": "a=postgres://u@a:1/d,b=postgres://u@x:SECRET@b/d"}}, (":SECRET", "")),
+        ({"config": {"steps-database-url": "postgres://u:ab/SECRET@a/d"}}, (":ab/SECRET", "")),
+        ({"config": {"steps-database-url": "postgres://a/d?user=u@x&password=SECRET"}}, ("password", "passfile")),
+        ({"config": {"credential": "SECRET"}}, ("credential", "record-data-loss")),
+        ({"redis": {"url": "redis+sentinel://a/m?sentinel_password=SECRET"}}, ("password", "password_file")),
+        ({"ledger": {"url": "host=a sslpassword = SECRET"}}, ("sslpassword", "user")),
+        ({"auth": {"serviceAccounts": {"jwksUrl": "https://u:SECRET@a/keys"}}}, ("u:SECRET@", "")),
+        (variable("CLAIMLOCK_STEPS_DATABASE_URL", "postgres://u:SECRET@a/d"), ("SECRET", "$(FROM_SECRET)")),
+        (variable("PGPASSWORD", "SECRET"), ('"value": "SECRET"', '"valueFrom": {"secretKeyRef": {}}')),
+        (variable("CLAIMLOCK_CREDENTIAL", "SECRET"), ("CREDENTIAL", "CREDENTIAL_FILE")),
+        (variable("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "api-key=SECRET"), ("SECRET", "$(FROM_SECRET)")),
+        (variable("OTEL_EXPORTER_OTLP_ENDPOINT", "https://u:SECRET@a:4318"), ("u:SECRET@", "")),
+    ],
+    ids=str,
+)
+def test_no_value_can_hold_a_password(namespace, chart, values, safe):
+    render = ["template", chart, "--set=insecure=true", "--values=-"]
+    refused = namespace.helm(*render, input=json.dumps(values)).stderr
+    assert ("must not contain a password" in refused, "SECRET" in refused) == (True, False), refused
+    assert namespace.helm(*render, input=json.dumps(values).replace(*safe)).stderr == ""
+
+
 def test_the_namespace_rejects_pods_that_violate_pod_security(namespace, chart):
     install(namespace, chart, "securityContext.allowPrivilegeEscalation=true")
     with pytest.raises(AssertionError, match="PodSecurity"):
@@ -465,7 +533,8 @@ def test_it_works_as_a_subchart(namespace, chart, tmp_path):
     parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
     (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
     # The longest name that Helm allows.
-    result = namespace.helm("install", "x" * 53, tmp_path, "--set=claimlock.enabled=true,global.region=eu")
+    values = "--set=claimlock.enabled=true,claimlock.insecure=true,global.region=eu"
+    result = namespace.helm("install", "x" * 53, tmp_path, values)
     assert result.returncode == 0, result.stderr
     namespace.pods(1)
 

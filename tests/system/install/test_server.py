@@ -59,6 +59,7 @@ def test_deb(tmp_path: Path) -> None:
 def test_chart(prefix: Path) -> None:
     """`make test-helm` installs the chart's source on a cluster, and the package must render the same manifests."""
     render = "helm template --set image.repository=example,metrics.dashboard.enabled=true,metrics.alerts.enabled=true"
+    render += ",insecure=true"
     manifests = run(DIST, render, f"claimlock-{VERSION}.tgz")
     assert manifests == run(HERE, render, "../../../deploy/helm/claimlock")
     assert f'image: "example:{VERSION}"' in manifests

@@ -136,8 +136,8 @@ control_plane() {
     local common=(--kubeconfig=kubeconfig --leader-elect=false --secure-port=0)
     kube-controller-manager "${common[@]}" --root-ca-file=ca.crt --service-account-private-key-file=ca.key &>logs/controllers &
     kube-scheduler "${common[@]}" &>logs/scheduler &
-    # The second block stands in for an upstream resolver.
-    printf '%s\n' 'cluster.local {' 'bind 10.77.0.1' 'kubernetes {' 'kubeconfig kubeconfig' 'ttl 30' '}' '}' \
+    # A stock cluster caches answers for 30 s. The second block stands in for an upstream resolver.
+    printf '%s\n' 'cluster.local {' 'bind 10.77.0.1' 'cache 30' 'kubernetes {' 'kubeconfig kubeconfig' 'ttl 30' '}' '}' \
         '. {' 'bind 10.77.0.1' 'template ANY ANY {' 'rcode NXDOMAIN' '}' '}' >Corefile
     coredns &>logs/dns &
     kubectl apply -f - >/dev/null <<YAML

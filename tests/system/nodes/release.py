@@ -12,10 +12,10 @@ CHART = ROOT / "deploy/helm/claimlock"
 NODES = ["one", "two"]
 
 
-def install(namespace: Namespace, *options: str | Path, chart: Path = CHART) -> str:
+def install(namespace: Namespace, *options: str | Path, chart: Path = CHART, insecure: bool = True) -> str:
     """Waits until the release is ready, and returns the endpoint that its notes print."""
     image = "--set=image.repository=registry.example.com/claimlock"
-    result = namespace.helm("install", "claimlock", chart, image, *options)
+    result = namespace.helm("install", "claimlock", chart, image, *options, *["--set=insecure=true"] * insecure)
     assert result.returncode == 0, result.stderr
     ready_pods(namespace)
     (endpoint,) = re.findall(r"CLAIMLOCK_ENDPOINT=(\S+)", result.stdout)

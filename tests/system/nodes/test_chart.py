@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import socket
 
 import grpc
 import pytest
@@ -45,9 +46,22 @@ def test_control_the_chart_of_0_6_0_puts_them_together(namespace, redis_url, tmp
     run("git", "archive", "--output", tmp_path / "deploy.tar", "cdc01e61", "deploy", cwd=ROOT)
     run("tar", "xf", "deploy.tar", cwd=tmp_path)
     options = [f"--set=redis.url={redis_url}", f"--set=image.tag={VERSION}-slim"]
-    install(namespace, *options, chart=tmp_path / CHART.relative_to(ROOT))
+    install(namespace, *options, chart=tmp_path / CHART.relative_to(ROOT), insecure=False)
     roll(namespace)
     assert len(set(placement(namespace))) == 1
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["default", "control-without-wait"])
+def test_a_rolling_update_outlasts_the_dns_cache(namespace, redis_url, waits):
+    def resolve():
+        return set(socket.gethostbyname_ex(f"claimlock-headless.{namespace.name}.svc.cluster.local.")[2])
+
+    install(namespace, f"--set=redis.url={redis_url}")
+    if not waits:
+        namespace.kubectl("patch", "deployment/claimlock", '--patch={"spec": {"minReadySeconds": 0}}')
+    assert len(resolve()) == 2
+    roll(namespace)
+    assert bool(resolve() & {pod["status"]["podIP"] for pod in ready_pods(namespace)}) == waits
 
 
 def test_one_node_is_enough(namespace, redis_url):
@@ -127,11 +141,12 @@ def test_the_certificate_of_init_has_every_address(namespace, redis_url, tmp_pat
     run(os.environ["CLAIMLOCK_BIN"], "init", directory, "--kubernetes", namespace.name, "--redis-url", redis_url)
     namespace.kubectl("create", "--filename", directory / "kubernetes/secret.json")
     without_operator = "--set=metrics.serviceMonitor.enabled=false,metrics.alerts.enabled=false"
-    endpoints = [install(namespace, "--values", directory / "kubernetes/values.yaml", without_operator)]
+    endpoints = [install(namespace, "--values", directory / "kubernetes/values.yaml", without_operator, insecure=False)]
     for service in ["claimlock", "claimlock-headless"]:
         labels = [service, namespace.name, "svc", "cluster.local"]
         endpoints += [f"https://{'.'.join(labels[:count])}:7420" for count in range(1, 5)]
     client = dict(line.split("=") for line in (directory / "application/claimlock.env").read_text().split())
+    endpoints.append(client["CLAIMLOCK_ENDPOINT"])
     client["LOCALDOMAIN"] = f"{namespace.name}.svc.cluster.local svc.cluster.local cluster.local"  # As in its pods.
     with daemon("kubectl", "port-forward", f"--namespace={namespace.name}", "service/claimlock", "7420") as forward:
         forward.wait_for_log("Forwarding from")

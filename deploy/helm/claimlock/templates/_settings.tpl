@@ -29,30 +29,47 @@
 {{- end -}}
 
 {{/*
-The pod's topology spread constraints, as a JSON array. The default is none, because only the scheduler's own constraints
-tolerate a node without a zone label. `--reuse-values` carries the default of charts up to 0.6.0 through every later upgrade,
-so it is dropped here.
+The pod's `affinity` and `topologySpreadConstraints`, as JSON. The default is explicit, because Karpenter does not apply the
+scheduler's own. It spreads over zones by anti-affinity, because a node that lacks the key of one constraint is subject to none.
+`--reuse-values` carries the default of charts up to 0.6.0 through every later upgrade, so that is replaced too.
 */}}
-{{- define "claimlock.spread" -}}
-{{- $previousDefault := list -}}
-{{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" -}}
-{{- $previousDefault = append $previousDefault (dict "topologyKey" . "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway") -}}
+{{- define "claimlock.placement" -}}
+{{- $selector := dict "matchLabels" (include "claimlock.selectorLabels" . | fromYaml) -}}
+{{- $revision := list "pod-template-hash" -}}
+{{- $nodes := dict "topologyKey" "kubernetes.io/hostname" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" -}}
+{{- $zones := dict "topologyKey" "topology.kubernetes.io/zone" -}}
+{{- $entries := .Values.topologySpreadConstraints -}}
+{{- $affinity := .Values.affinity | default dict | deepCopy -}}
+{{- if or (not $entries) (eq (toJson $entries) (list $nodes (merge dict $zones $nodes) | toJson)) -}}
+{{- $entries = list $nodes -}}
+{{- /* Older API servers have no matchLabelKeys for an affinity. */ -}}
+{{- if and (not $affinity.podAntiAffinity) (semverCompare ">=1.31.0-0" .Capabilities.KubeVersion.Version) -}}
+{{- $term := dict "weight" 100 "podAffinityTerm" (merge (dict "labelSelector" $selector "matchLabelKeys" $revision) $zones) -}}
+{{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term)) -}}
+{{- end -}}
 {{- end -}}
 {{- $constraints := list -}}
-{{- if ne (toJson .Values.topologySpreadConstraints) (toJson $previousDefault) -}}
-{{- range .Values.topologySpreadConstraints -}}
+{{- range $entries -}}
 {{- $defaults := dict -}}
 {{- if not (hasKey . "labelSelector") -}}
-{{- $_ := set $defaults "labelSelector" (dict "matchLabels" (include "claimlock.selectorLabels" $ | fromYaml)) -}}
+{{- $_ := set $defaults "labelSelector" $selector -}}
 {{- /* Pods that a rollout is about to stop must not count. For a hard constraint, that could stall the rollout. */ -}}
 {{- if and (eq .whenUnsatisfiable "ScheduleAnyway") (not (hasKey . "matchLabelKeys")) -}}
-{{- $_ := set $defaults "matchLabelKeys" (list "pod-template-hash") -}}
+{{- $_ := set $defaults "matchLabelKeys" $revision -}}
 {{- end -}}
 {{- end -}}
 {{- $constraints = append $constraints (merge (deepCopy .) $defaults) -}}
 {{- end -}}
+{{- dict "affinity" $affinity "topologySpreadConstraints" $constraints | toJson -}}
 {{- end -}}
-{{- toJson $constraints -}}
+
+{{/* A JSON object that says whether `tls` and `auth` are on. Their files may also come from `extraVolumes`. */}}
+{{- define "claimlock.protection" -}}
+{{- $v := .Values }}{{ $env := dict -}}
+{{- range $v.extraEnv }}{{ $_ := set $env .name (or .value .valueFrom) }}{{ end -}}
+{{- $tls := or $v.tls.certSecret.name (get $v.config "tls-cert-file") $env.CLAIMLOCK_TLS_CERT_FILE -}}
+{{- $auth := or $v.auth.credentialsSecret.name $v.auth.serviceAccounts.enabled (get $v.config "credentials-file") $env.CLAIMLOCK_CREDENTIALS_FILE -}}
+{{- dict "tls" (not (empty $tls)) "auth" (not (empty $auth)) | toJson -}}
 {{- end -}}
 
 {{- define "claimlock.serverName" -}}
@@ -102,12 +119,13 @@ so it is dropped here.
 {{/* The stores are set in variables, from which claimlock.targets reads those of a running pod. */}}
 {{- define "claimlock.env" -}}
 {{- $v := .Values -}}
+{{- $has := include "claimlock.protection" . | fromJson -}}
 {{- $env := dict
   "CLAIMLOCK_CONFIG" "/etc/claimlock/claimlock.toml"
   "CLAIMLOCK_GRPC_ADDR" (print $v.listenAddress ":7420")
   "CLAIMLOCK_HTTP_ADDR" (print $v.listenAddress ":7421")
-  "CLAIMLOCK_INSECURE" (empty $v.tls.certSecret.name)
-  "CLAIMLOCK_NO_CREDENTIALS" (not (or $v.auth.credentialsSecret.name $v.auth.serviceAccounts.enabled))
+  "CLAIMLOCK_INSECURE" (not $has.tls)
+  "CLAIMLOCK_NO_CREDENTIALS" (not $has.auth)
   "CLAIMLOCK_DRAIN_GRACE" (printf "%ds" (int $v.drain.graceSeconds))
 -}}
 {{- if include "claimlock.embedded" . -}}

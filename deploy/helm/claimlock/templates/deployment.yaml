@@ -38,8 +38,8 @@ spec:
   strategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
-  {{- /* Lets clients and load balancers discover a new pod before the next old one stops. */}}
-  minReadySeconds: 5
+  {{- /* Clusters cache DNS for 30 s. An old pod may stop only once every cached answer has a new one. */}}
+  minReadySeconds: 30
   {{- end }}
   template:
     metadata:
@@ -60,13 +60,14 @@ spec:
       {{- end }}
       terminationGracePeriodSeconds: {{ add .Values.drain.graceSeconds 5 }}
       securityContext: {{ toJson .Values.podSecurityContext }}
-      {{- range $key, $value := pick .Values "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" "affinity" }}
+      {{- $scheduling := pick .Values "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" "affinity" }}
+      {{- if not $embedded }}
+      {{- $scheduling = merge (include "claimlock.placement" . | fromJson) (omit $scheduling "affinity") }}
+      {{- end }}
+      {{- range $key, $value := $scheduling }}
       {{- with $value }}
       {{ $key }}: {{ toJson . }}
       {{- end }}
-      {{- end }}
-      {{- with and (not $embedded) (include "claimlock.spread" . | fromJsonArray) }}
-      topologySpreadConstraints: {{ toJson . }}
       {{- end }}
       containers:
         - name: claimlock

@@ -1,7 +1,8 @@
 {{- /* Checks that values.schema.json cannot express with a useful message. Renders nothing. */ -}}
 {{- $v := .Values -}}
 {{- $quorum := include "claimlock.lockQuorum" . -}}
-{{- $password := `://[^/@:]*:[^/]+@|(^|[?&\s])(ssl)?pass(word)?\s*=` -}}
+{{- /* In a URL's login, even with an unescaped slash, or in a parameter. */ -}}
+{{- $password := `(?i)://[^/?\s]*:([^/]+|\d*[a-z+]\S*)@|(^|[?&;\s])(ssl|sentinel_?)?pass(word)?\s*=` -}}
 
 {{- if and (include "claimlock.embedded" .) (gt (include "claimlock.replicas" . | int) 1) -}}
 {{- fail "replicas: the embedded store supports only one replica; set redis.url or redis.urlSecret.name to run more" -}}
@@ -90,6 +91,35 @@
 {{- fail (printf "extraEnv: %s is managed by the chart; set %s instead" .name $value) -}}
 {{- end -}}
 {{- end -}}
+{{- end -}}
+
+{{- /* Anyone who can read a pod can read these. A $(VARIABLE) in extraEnv is expanded only in the container. */ -}}
+{{- $secretName := `(?i)password$|^(CLAIMLOCK_)?credential$|^OTEL_\w+_HEADERS$` -}}
+{{- $exposed := "must not contain a password or token, which the pod's specification would show; remove it, and set" -}}
+{{- range $setting, $value := $v.config -}}
+{{- if and $value (or (regexMatch $secretName $setting) (regexMatch $password (toString $value))) -}}
+{{- fail (printf "config.%s %s CLAIMLOCK_%s in extraEnv with valueFrom.secretKeyRef" $setting $exposed (upper $setting | replace "-" "_")) -}}
+{{- end -}}
+{{- end -}}
+{{- range $v.extraEnv -}}
+{{- $value := .value | default "" | toString -}}
+{{- $literal := regexReplaceAll `(:|\w+\s*=\s*'?)\$\(\w+\)` $value "" -}}
+{{- if or (and $value (regexMatch $secretName .name) (not (contains "$(" $value))) (regexMatch $password $literal) -}}
+{{- fail (printf "extraEnv: the value of %s %s valueFrom.secretKeyRef instead" .name $exposed) -}}
+{{- end -}}
+{{- end -}}
+{{- range $key, $url := pick $v.auth.serviceAccounts "issuer" "jwksUrl" -}}
+{{- if regexMatch $password $url -}}
+{{- fail (printf "auth.serviceAccounts.%s must not contain a password; put a [[jwt]] rule in auth.credentialsSecret instead" $key) -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* Before the next check, whose advice stops every pod. */ -}}
+{{- $has := include "claimlock.protection" . | fromJson }}{{ $missing := list -}}
+{{- if not $has.tls }}{{ $missing = append $missing "TLS (tls.certSecret.name)" }}{{ end -}}
+{{- if not $has.auth }}{{ $missing = append $missing "authentication (auth.credentialsSecret.name or auth.serviceAccounts.enabled)" }}{{ end -}}
+{{- if and $missing (not $v.insecure) -}}
+{{- fail (printf "the server requires %s. For a new deployment, claimlock init --kubernetes %s writes these values; for a running one, see docs/kubernetes.md. For a trial, or if a mesh or the network protects the port, add --set insecure=true" (join " and " $missing) .Release.Namespace) -}}
 {{- end -}}
 
 {{- /* Compares the stores with the Deployment's or, if it was deleted, with those of the pods that have yet to stop. */ -}}
