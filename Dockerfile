@@ -5,14 +5,11 @@
 #   docker build --target slim .    no shell and no store; requires CLAIMLOCK_REDIS_URL
 #   docker build .                  with embedded Valkey; data in /var/lib/claimlock
 #
-#   docker run -p 127.0.0.1:7420:7420 -v claimlock:/var/lib/claimlock claimlock
+# Both listen on all interfaces so that published ports work, so they refuse to serve without TLS and
+# authentication. See docs/deployment.md for the files of `claimlock init`. To try one without either:
 #
-# Both listen on all interfaces so that published ports work, without authentication
-# (CLAIMLOCK_NO_CREDENTIALS) or TLS (CLAIMLOCK_INSECURE). A credentials file and a certificate
-# override these defaults:
-#
-#   docker run -e CLAIMLOCK_CREDENTIALS_FILE=/conf/credentials.toml -e CLAIMLOCK_TLS_CERT_FILE=/conf/tls.crt \
-#     -e CLAIMLOCK_TLS_KEY_FILE=/conf/tls.key -v ./conf:/conf:ro …
+#   docker run -p 127.0.0.1:7420:7420 -v claimlock:/var/lib/claimlock \
+#     -e CLAIMLOCK_INSECURE=true -e CLAIMLOCK_NO_CREDENTIALS=true claimlock
 
 # At least rust-version in Cargo.toml. Its glibc is the oldest that the binary is sure to run on.
 ARG BUILD_BASE=docker.io/library/rust:1.100-bookworm
@@ -41,13 +38,11 @@ LABEL org.opencontainers.image.title="claimlock" \
       org.opencontainers.image.version="$CLAIMLOCK_VERSION" \
       org.opencontainers.image.revision="$CLAIMLOCK_COMMIT" \
       org.opencontainers.image.licenses="Apache-2.0"
-# Public CA certificates, for rediss:// and sslrootcert=system.
+# Public CA certificates, for rediss:// and PostgreSQL.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 COPY --from=build /out/claimlock /claimlock
 ENV CLAIMLOCK_GRPC_ADDR=0.0.0.0:7420 \
-    CLAIMLOCK_HTTP_ADDR=0.0.0.0:7421 \
-    CLAIMLOCK_INSECURE=true \
-    CLAIMLOCK_NO_CREDENTIALS=true
+    CLAIMLOCK_HTTP_ADDR=0.0.0.0:7421
 EXPOSE 7420 7421
 USER 65532:65532
 # Uses the HTTP port, which never needs TLS. If a flag or config file changes the port, update
@@ -72,8 +67,6 @@ RUN apt-get update \
 COPY --from=build /out/claimlock /claimlock
 ENV CLAIMLOCK_GRPC_ADDR=0.0.0.0:7420 \
     CLAIMLOCK_HTTP_ADDR=0.0.0.0:7421 \
-    CLAIMLOCK_INSECURE=true \
-    CLAIMLOCK_NO_CREDENTIALS=true \
     CLAIMLOCK_DATA_DIR=/var/lib/claimlock
 EXPOSE 7420 7421
 VOLUME /var/lib/claimlock

@@ -10,8 +10,11 @@ services:
       target: slim
     environment:
       CLAIMLOCK_STRICT: "true"
+      # Anyone who can connect is an administrator, so the ports below are published only on loopback.
+      CLAIMLOCK_INSECURE: "true"
+      CLAIMLOCK_NO_CREDENTIALS: "true"
       CLAIMLOCK_REDIS_URL: redis://valkey:6379
-      CLAIMLOCK_LEDGER_URL: postgres://claimlock@postgres:5432/claimlock
+      CLAIMLOCK_LEDGER_URL: postgres://claimlock@postgres:5432/claimlock?sslmode=disable
       CLAIMLOCK_LEDGER_PASSWORD: &password ${POSTGRES_PASSWORD:-claimlock}
       OTEL_EXPORTER_OTLP_ENDPOINT: http://jaeger:4318
     ports:

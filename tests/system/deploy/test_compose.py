@@ -4,7 +4,7 @@ import json
 import os
 
 from stores import postgres
-from support import ROOT, daemon, free_port, once, redis, run, wait_until_ready
+from support import ROOT, claimlock, daemon, free_port, once, redis, run, wait_until_ready
 
 
 def test_the_server_works_with_the_stores_as_configured(tmp_path):
@@ -15,6 +15,9 @@ def test_the_server_works_with_the_stores_as_configured(tmp_path):
     assert server["build"]["context"] == str(ROOT)
     assert f" AS {server['build']['target']}\n" in (ROOT / "Dockerfile").read_text()
     assert {port["host_ip"] for service in services.values() for port in service.get("ports", [])} == {"127.0.0.1"}
+    # On the image's address, the server needs the file's opt-outs. Its PostgreSQL has no TLS.
+    checked = claimlock("config", "--grpc-addr=0.0.0.0:7420", **server["environment"])
+    assert (checked.returncode, "sslmode=disable" in checked.stdout) == (0, True), checked.stderr
 
     with (
         redis(*services["valkey"]["command"][1:]) as redis_port,
