@@ -124,7 +124,7 @@ def start_stores(stack, workstation):
     environment = workstation.environment | {"CLAIMLOCK_BIN": "claimlock"}
     postgres = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
     url = stack.enter_context(postgres).stdout.readline().strip()
-    workstation.environment["ADMIN_URL"] = url.replace("127.0.0.1", "stores.test")
+    workstation.environment["ADMIN_URL"] = url.replace("127.0.0.1", "stores.test") + "?sslmode=disable"
 
 
 @pytest.fixture(scope="session")

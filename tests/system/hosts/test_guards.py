@@ -21,7 +21,6 @@ QUORUM = f"sed -i '1i lock-quorum-url = \"{MEMBERS}\"' {CONFIG}"
 ADD_TOKEN = "claimlock credential new --tenant default --role lock --file {0}/server/credentials.toml --name {1} >token"
 ADD_KEY = 'sed -i "1i k2 $(openssl rand -base64 32)" deployment/server/sealing-keys'
 NO_TOKEN = "rm deployment/application/token"
-LOW_RETENTION = f"sed -i '1i max-retention = \"1h\"' {CONFIG}"
 COPY = "cp -r deployment copy"
 OTHER_CA = """rm -rf ca; claimlock init ca --host one.test,two.test --redis-url redis://unused
     cp ca/server/*.crt ca/server/tls.key deployment/server"""
@@ -200,10 +199,18 @@ def test_a_change_that_breaks_the_application_stops_at_one_host(site):
     use_token(site, "two", 0)
 
 
-@pytest.mark.parametrize("change", [REVOKE, NO_TOKEN, LOW_RETENTION], ids=["revoked", "missing", "retention"])
-def test_an_unusable_credential_or_a_low_limit_is_only_reported(site, change):
+@pytest.mark.parametrize("change", [REVOKE, NO_TOKEN], ids=["revoked", "missing"])
+def test_an_unusable_credential_is_only_reported(site, change):
     site.run(f"{EDIT}; {change}")
     assert site.install().count("warning: a claim") == len(HOSTS)
+
+
+def test_once_works_under_a_low_retention_limit(site):
+    site.run(f"sed -i '1i max-retention = \"12h\"' {CONFIG}")
+    assert "warning: a claim" not in site.install()
+    site.run(PAY.format("default-retention"))
+    # The control: a retention that the caller chose is not shortened.
+    site.run(PAY.format("own-retention --retention 24h"), 2)
 
 
 def test_control_the_released_script(site):

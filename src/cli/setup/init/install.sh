@@ -330,7 +330,7 @@ activate() { # directory, package or nothing
 
 # Makes a request to this instance with the application's settings, and prints the exit code. The lease and the lock delay are
 # the client libraries' defaults. A claim is completed, so that it raises no alert.
-try() { # claim, lock, or once for a claim with the CLI's default retention
+try() { # claim or lock
     case $1 in claim) set -- once --retention 1s ;; lock) set -- lock --lock-delay 0s ;; esac
     settings=$work/application/claimlock.toml
     # The application's URL for this host, unless it uses a load balancer.
@@ -422,10 +422,6 @@ install_files() { # a reason not to restart a serving instance, or nothing
     switch >"$work/switch.log" 2>&1 || status=$?
     cat "$work/switch.log" >&2
     [ $status = 0 ] || exit $status
-    # The libraries' default retention adapts to a low limit, so this is no reason to roll back.
-    if [ $action != reload ] && [ "$(try claim)" = 0 ] && [ "$(try once)" = 2 ]; then
-        say "warning: a claim with the defaults of claimlock once failed: $(cat "$work/try.log")"
-    fi
     record_stores
     claimlock doctor --endpoint "$url" --config /etc/claimlock.toml || exit $installed_but_unhealthy
 }
