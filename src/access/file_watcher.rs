@@ -4,6 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use claimlock_common::text_file;
+
 /// Mounted secrets are replaced by swapping symlinks, which file notifications do not report
 /// reliably.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +37,7 @@ impl WatchedFiles {
     /// Fails if a file cannot be read.
     pub(crate) fn open(paths: Vec<PathBuf>) -> Result<(Self, Contents), ReadError> {
         let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| ReadError {
+            text_file::read(path).map_err(|error| ReadError {
                 path: path.clone(),
                 error,
             })
@@ -75,7 +77,7 @@ impl WatchedFiles {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let paths = self.paths.clone();
-            let read = move || paths.iter().map(std::fs::read).collect::<Vec<_>>();
+            let read = move || paths.iter().map(text_file::read).collect::<Vec<_>>();
             let Ok(read) = tokio::task::spawn_blocking(read).await else {
                 continue;
             };

@@ -44,7 +44,7 @@ pub fn load<T>(
     path: &Path,
     parse: impl FnOnce(&[u8]) -> Result<T, String>,
 ) -> Result<T, FileError> {
-    let bytes = std::fs::read(path).map_err(|error| error.to_string());
+    let bytes = crate::text_file::read(path).map_err(|error| error.to_string());
     let parsed = bytes.and_then(|bytes| parse(&pem::decode(&bytes)?));
     parsed.map_err(|why| FileError {
         path: path.to_owned(),

@@ -1,7 +1,11 @@
-//! Reads text files as editors and shells save them.
+//! Reads files up to a size limit, and text as editors and shells save it.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::Path;
+
+/// The limit of a file that has no other. It is also the largest body that a server can store.
+pub const MAX_FILE: u64 = 64 << 20;
 
 /// Why bytes are not usable text. It never quotes them, because they may be a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,9 +17,30 @@ pub struct NotText {
     pub problem: &'static str,
 }
 
-/// Reads a file and applies [`decode`].
+/// Reads a file of at most [`MAX_FILE`] bytes.
+pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    read_at_most(&File::open(path)?, MAX_FILE)
+}
+
+/// Refuses a larger file without reading it. A pipe has no size, so it is read up to the limit.
+pub fn read_at_most(file: &File, limit: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file.metadata()?.len() <= limit
+        && file.take(limit + 1).read_to_end(&mut bytes)? as u64 <= limit
+    {
+        return Ok(bytes);
+    }
+    let limit = match limit >> 20 {
+        0 => format!("{} KiB", limit >> 10),
+        mebibytes => format!("{mebibytes} MiB"),
+    };
+    let problem = format!("larger than the limit of {limit}; use a smaller input");
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, problem))
+}
+
+/// Applies [`read`] and [`decode`].
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    decode(&std::fs::read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    decode(&read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.

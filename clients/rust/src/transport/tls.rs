@@ -116,7 +116,8 @@ impl State {
 impl Pems {
     fn updated_from(mut self, files: &TlsFiles) -> Result<Self, BadSettings> {
         let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| BadSettings::CredentialFile(path.clone(), error))
+            crate::internal::text_file::read(path)
+                .map_err(|error| BadSettings::CredentialFile(path.clone(), error))
         };
         if let Some(ca) = &files.ca {
             self.ca = Some(read(ca)?);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use claimlock_client::internal::pem;
 
 use super::LogFormat;
+use crate::text_file;
 
 pub fn string(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
@@ -17,7 +18,7 @@ pub fn path(text: &str) -> Result<PathBuf, String> {
 }
 
 pub(super) fn file_contents(path: &str) -> Result<Vec<u8>, String> {
-    let bytes = std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+    let bytes = text_file::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
     pem::decode(&bytes).map_err(|problem| format!("{path}: {problem}"))
 }
 

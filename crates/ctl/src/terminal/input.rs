@@ -1,7 +1,9 @@
 //! Arguments: lock names, and bytes from a file or standard input.
 
 use std::convert::Infallible;
-use std::io::{self, Read as _};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -14,6 +16,9 @@ use super::output::printable;
 use crate::Error;
 use claimlock_common::settings::SettingsError;
 use claimlock_common::text_file;
+
+/// The limit of a list of claims or steps, and of a provider's export.
+pub(crate) const MAX_LIST: u64 = 256 << 20;
 
 /// The error for invalid input, which it may quote.
 pub(crate) fn usage(message: impl AsRef<str>) -> Error {
@@ -45,14 +50,18 @@ impl FromStr for Input {
 
 impl Input {
     pub(crate) fn read(&self) -> Result<Vec<u8>, Error> {
-        let mut bytes = Vec::new();
-        let (read, name) = match self {
+        self.read_at_most(text_file::MAX_FILE)
+    }
+
+    pub(crate) fn read_at_most(&self, limit: u64) -> Result<Vec<u8>, Error> {
+        let (file, name) = match self {
             Self::Stdin => (
-                io::stdin().read_to_end(&mut bytes).map(|_| bytes),
+                io::stdin().as_fd().try_clone_to_owned().map(File::from),
                 "standard input".to_owned(),
             ),
-            Self::File(path) => (std::fs::read(path), path.display().to_string()),
+            Self::File(path) => (File::open(path), path.display().to_string()),
         };
+        let read = file.and_then(|file| text_file::read_at_most(&file, limit));
         read.map_err(|error| {
             Error::Settings(SettingsError::new(format!("cannot read {name}: {error}")))
         })
@@ -65,8 +74,8 @@ impl Input {
         source: &str,
         mut visit: impl FnMut(&RawValue) -> Result<(), String>,
     ) -> Result<(), Error> {
-        let text =
-            text_file::decode(&self.read()?).map_err(|error| usage(format!("--from: {error}")))?;
+        let text = text_file::decode(&self.read_at_most(MAX_LIST)?)
+            .map_err(|error| usage(format!("--from: {error}")))?;
         let mut values = Deserializer::from_str(&text).into_iter::<&RawValue>();
         while let Some(value) = values.next() {
             let value = value.map_err(|error| {

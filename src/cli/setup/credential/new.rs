@@ -1,7 +1,7 @@
 //! `claimlock credential new`.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -10,6 +10,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::access::{self, CredentialEntry, NewToken};
 use claimlock_common::settings::SettingsError;
+use claimlock_common::text_file;
 use claimlock_ctl::Error;
 use claimlock_ctl::terminal::output;
 use claimlock_domain::permit::Role;
@@ -99,8 +100,8 @@ fn add(path: &Path, entry: &str) -> Result<(), Error> {
         .create(true)
         .open(path)
         .map_err(failed)?;
-    let mut text = String::new();
-    file.read_to_string(&mut text).map_err(failed)?;
+    let bytes = text_file::read_at_most(&file, text_file::MAX_FILE).map_err(failed)?;
+    let text = String::from_utf8(bytes).map_err(|error| failed(io::Error::other(error)))?;
     let gap = match text.as_str() {
         "" => "",
         text if text.ends_with('\n') => "\n",

@@ -81,7 +81,7 @@ pub(in crate::cli) fn create(path: &Path, content: &[u8], mode: u32) -> Result<(
 
 pub(in crate::cli) fn read(path: impl AsRef<Path>) -> Result<Vec<u8>, SettingsError> {
     let path = path.as_ref();
-    fs::read(path)
+    claimlock_common::text_file::read(path)
         .map_err(|why| SettingsError::new(format!("cannot read {}: {why}", path.display())))
 }
 

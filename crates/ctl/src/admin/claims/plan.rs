@@ -1,6 +1,7 @@
 //! `claimlock claims match`.
 
 use std::fs;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -21,7 +22,7 @@ use super::summary::Summary;
 use super::template::Template;
 use crate::connection::ConnectionArgs;
 use crate::terminal::humanize::text;
-use crate::terminal::input::{Input, usage};
+use crate::terminal::input::{Input, MAX_LIST, usage};
 use crate::terminal::output;
 use crate::terminal::output::note;
 use crate::{Error, exit};
@@ -114,8 +115,9 @@ impl Match {
     pub(super) async fn run(self) -> Result<ExitCode, Error> {
         if let Some(path) = &self.steps_plan {
             // Reading a pipe, such as /dev/stdout, would block.
-            let earlier = path.is_file().then(|| fs::read(path).unwrap_or_default());
-            if earlier.is_some_and(|text| !text.is_empty() && !text.starts_with(b"{")) {
+            let mut first = [0];
+            let start = || fs::File::open(path)?.read_exact(&mut first);
+            if path.is_file().then(start).is_some_and(|read| read.is_ok()) && first != *b"{" {
                 return Err(usage(
                     "--steps-plan would overwrite a file that is not a plan",
                 ));
@@ -127,7 +129,8 @@ impl Match {
         let mut columns = vec![&*self.column];
         let conditions = self.paid.iter().chain(&self.reversed);
         columns.extend(conditions.map(|(column, _)| &**column));
-        let export = Export::parse(&self.file.read()?, &columns).map_err(invalid)?;
+        let export =
+            Export::parse(&self.file.read_at_most(MAX_LIST)?, &columns).map_err(invalid)?;
         let column = export.column(&self.column).map_err(invalid)?;
         let conditions = Conditions::new(&self.paid, &self.reversed, &export).map_err(invalid)?;
         warn_of_rounded_ids(&export, column);

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use super::super::records::ids::{clean, parse_reference};
 use super::operation::parse_result;
 use crate::Error;
-use crate::terminal::input::{Input, usage};
+use crate::terminal::input::{Input, MAX_LIST, usage};
 use crate::terminal::output::note;
 use claimlock_common::application::{Action, Change};
 use claimlock_common::text_file;
@@ -86,8 +86,8 @@ fn result(line: &Line, action: Action, shared: Option<&str>) -> Result<String, S
 
 /// Refuses a second column, because it may say that some of the references were charged.
 fn read_references(input: &Input) -> Result<BTreeSet<String>, Error> {
-    let text =
-        text_file::decode(&input.read()?).map_err(|error| usage(format!("--only: {error}")))?;
+    let text = text_file::decode(&input.read_at_most(MAX_LIST)?)
+        .map_err(|error| usage(format!("--only: {error}")))?;
     let text = text.replace("\r\n", "\n");
     let lines = text.split(['\n', '\r']);
     let cells = lines.map(|line| clean(line.trim().trim_end_matches([',', ';'])));
