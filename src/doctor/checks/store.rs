@@ -342,8 +342,9 @@ fn check_permissions(rights: &Permissions) -> Check {
         CHECK,
         format!("user {user} lacks {rules}"),
         format!(
-            "redis-cli ACL SETUSER {user} {quoted}, and redis-cli ACL SAVE if you use an ACL \
-             file; claimlock doctor --acl prints the full ACL"
+            "redis-cli ACL SETUSER {} {quoted}, and redis-cli ACL SAVE if you use an ACL \
+             file; claimlock doctor --acl prints the full ACL",
+            claimlock_ctl::terminal::humanize::shell_word(user)
         ),
     )
 }

@@ -9,6 +9,7 @@ use claimlock_client::{json, wire};
 use clap::Args;
 
 use crate::connection::ConnectionArgs;
+use crate::terminal::humanize::command;
 use crate::terminal::input::Input;
 use crate::terminal::output;
 use crate::terminal::output::JsonOutput;
@@ -118,7 +119,7 @@ impl CompleteCommand {
         let response = client
             .complete(CompleteRequest {
                 scope: self.scope,
-                key: self.key,
+                key: self.key.clone(),
                 claim_token: self.token,
                 response: response(self.status, self.headers, self.body.as_ref())?,
                 retention: self.retention.map(wire),
@@ -132,18 +133,19 @@ impl CompleteCommand {
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Completed(_)) => 0,
-            Some(Outcome::Lost(lost)) => report_lost(&lost),
+            Some(Outcome::Lost(lost)) => report_lost(&lost, &self.key),
             None => exit::INTERNAL,
         }))
     }
 }
 
 /// Returns the exit code for a holder's lost claim, after a hint if `--scope` may be wrong.
-pub(crate) fn report_lost(lost: &Lost) -> u8 {
+pub(crate) fn report_lost(lost: &Lost, key: &str) -> u8 {
     if lost.reason() == LossReason::NotFound {
-        output::note(
-            "check --scope and --tenant; claims ls --all-tenants --key KEY searches them all",
-        );
+        let search = command("claims ls --all-tenants", None, &[("key", key)]);
+        output::note(format_args!(
+            "check --scope and --tenant; to search every scope, run: {search}"
+        ));
     }
     exit::LOST
 }

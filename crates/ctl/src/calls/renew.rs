@@ -7,6 +7,7 @@ use claimlock_client::proto::{
     RenewClaimRequest, RenewLockRequest, renew_claim_response, renew_lock_response,
 };
 use claimlock_client::{json, wire};
+use claimlock_domain::limits::MAX_CHECKPOINT;
 use clap::{Args, Subcommand};
 
 use crate::connection::ConnectionArgs;
@@ -117,11 +118,12 @@ impl RenewClaim {
     async fn run(self) -> Result<ExitCode, Error> {
         use renew_claim_response::Outcome;
         let client = self.connection.client()?;
-        let checkpoint = self.checkpoint.as_ref().map(Input::read).transpose()?;
+        let read = |input: &Input| input.read_at_most(MAX_CHECKPOINT as u64);
+        let checkpoint = self.checkpoint.as_ref().map(read).transpose()?;
         let response = client
             .renew_claim(RenewClaimRequest {
                 scope: self.scope,
-                key: self.key,
+                key: self.key.clone(),
                 claim_token: self.token,
                 lease: self.lease.map(wire),
                 checkpoint: checkpoint.map(Into::into),
@@ -134,7 +136,7 @@ impl RenewClaim {
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Renewed(_)) => 0,
-            Some(Outcome::Lost(lost)) => super::complete::report_lost(&lost),
+            Some(Outcome::Lost(lost)) => super::complete::report_lost(&lost, &self.key),
             None => exit::INTERNAL,
         }))
     }

@@ -15,10 +15,24 @@ pub(crate) fn text(text: &str) -> String {
     }
 }
 
-/// Quotes text for a POSIX shell or fish, if necessary.
-pub(crate) fn shell_word(text: &str) -> String {
-    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
-    quoted.expect("only NUL can be refused").into_owned()
+/// Escapes control characters, and quotes text for a POSIX shell or fish if necessary.
+pub fn shell_word(text: &str) -> String {
+    let text = output::printable(text);
+    let quoted = shlex::try_quote(&text).expect("NUL is escaped");
+    quoted.into_owned()
+}
+
+/// Builds a command for the user to paste. Put it last in a message, so that no text runs into it.
+pub(crate) fn command(subcommand: &str, name: Option<&str>, flags: &[(&str, &str)]) -> String {
+    let flag = |(flag, value): &(&str, &str)| format!(" --{flag}={}", shell_word(value));
+    let flags = String::from_iter(flags.iter().map(flag));
+    match name {
+        None => format!("claimlock {subcommand}{flags}"),
+        Some(name) if name.starts_with('-') => {
+            format!("claimlock {subcommand}{flags} -- {}", shell_word(name))
+        }
+        Some(name) => format!("claimlock {subcommand} {}{flags}", shell_word(name)),
+    }
 }
 
 /// Formats a duration in a single unit, rounded down: `12s`, `3h`.
@@ -84,6 +98,18 @@ mod tests {
             (172_800_000, "2d"),
         ] {
             assert_eq!(short(Duration::from_millis(millis)), text);
+        }
+    }
+
+    #[test]
+    fn command_is_quoted() {
+        for (name, scope, expected) in [
+            ("k", "", "k --scope=''"),
+            ("a; echo b", "$x y", "'a; echo b' --scope='$x y'"),
+            ("-k", "-s", "--scope=-s -- -k"),
+        ] {
+            let printed = command("claims get", Some(name), &[("scope", scope)]);
+            assert_eq!(printed, format!("claimlock claims get {expected}"));
         }
     }
 

@@ -14,7 +14,7 @@ use super::context::{Context, link};
 use super::step_form;
 use super::view::{self, utc};
 use crate::Error;
-use crate::terminal::humanize::{age, duration, text};
+use crate::terminal::humanize::{age, command, duration, text};
 use claimlock_common::application::{Found, History, State};
 
 const ABSENT: &str = "The claim has expired, or was forgotten or lost.";
@@ -93,7 +93,7 @@ fn details(context: &Context<'_>, claim: &Claim, history: Option<&History>) -> M
             ClaimState::Uncertain => "The holder stopped without a result, so retries are blocked. Check in the downstream system whether the work was done.",
             ClaimState::LeaseOver => "The holder stopped without a result. The next retry takes over and runs the work.",
             ClaimState::InFlight => "The lease is valid. Only the holder can complete or abandon this claim.",
-            ClaimState::Completed => "The work is done, and retries replay its result. To correct it, use claimlock claims resolve.",
+            ClaimState::Completed => { "The work is done, and retries replay its result. To correct it, add an action and --reason to " code { (command("claims resolve", Some(&info.key), &[("tenant", &info.tenant), ("scope", &info.scope)])) } }
             _ => "The next retry runs the work.",
         } }
         @match claim.details.late_change() {

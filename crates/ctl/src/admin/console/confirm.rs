@@ -10,7 +10,7 @@ use super::super::records::advice;
 use super::action::{Action, Item, LATE_HOLDER, NotApplied};
 use super::context::Context;
 use super::view;
-use crate::terminal::humanize::{shell_word, text};
+use crate::terminal::humanize::{command, text};
 use claimlock_common::settings::any_duration;
 
 const MAX_ITEMS: usize = 100;
@@ -199,37 +199,32 @@ impl Form<'_> {
     }
 
     fn command(&self, item: &Item) -> String {
-        let field = |name: &'static str| match self.context.get(name) {
-            "" => name.to_uppercase(),
-            value => quote(value),
+        let field = |name, placeholder| match self.context.get(name) {
+            "" => placeholder,
+            value => value,
         };
-        let mut words = vec![match self.action {
-            Action::Complete => format!("claims resolve --complete --status={}", field("status")),
-            Action::Forget => "claims resolve --forget".into(),
-            Action::Extend => format!("claims resolve --extend={}", field("time")),
-            Action::Release => "locks release".into(),
-        }];
-        let version = if self.action == Action::Release {
-            "fencing-token"
-        } else {
-            "etag"
+        let (subcommand, mut flags) = match self.action {
+            Action::Complete => (
+                "claims resolve --complete",
+                vec![("status", field("status", "STATUS"))],
+            ),
+            Action::Forget => ("claims resolve --forget", vec![]),
+            Action::Extend => ("claims resolve", vec![("extend", field("time", "TIME"))]),
+            Action::Release => ("locks release", vec![]),
         };
         let header = self.content_type().map(|t| format!("content-type: {t}"));
-        let flags = [
-            ("body", if self.context.has("body") { "FILE" } else { "" }),
-            ("header", &header.unwrap_or_default()),
-            ("endpoint", &self.context.console.endpoint),
+        flags.extend(self.context.has("body").then_some(("body", "FILE")));
+        flags.extend(header.as_deref().map(|header| ("header", header)));
+        flags.extend([
+            ("endpoint", &*self.context.console.endpoint),
             ("tenant", &item.tenant),
-            ("scope", &item.scope),
-            (version, &item.version),
-        ];
-        let set = flags.iter().filter(|flag| !flag.1.is_empty());
-        words.extend(set.map(|(flag, value)| format!("--{flag}={}", quote(value))));
-        let (reason, name) = (field("reason"), quote(&item.name));
-        format!("claimlock {} --reason={reason} -- {name}", words.join(" "))
+        ]);
+        match self.action {
+            Action::Release => flags.push(("fencing-token", &item.version)),
+            _ => flags.extend([("scope", &*item.scope), ("etag", &item.version)]),
+        }
+        flags.retain(|(flag, value)| *flag == "scope" || !value.is_empty());
+        flags.push(("reason", field("reason", "REASON")));
+        command(subcommand, Some(&item.name), &flags)
     }
-}
-
-fn quote(word: &str) -> String {
-    shell_word(&text(word))
 }

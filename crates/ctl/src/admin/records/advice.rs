@@ -4,6 +4,7 @@ use claimlock_client::proto::ClaimInfo;
 
 use super::describe::progress;
 use super::ids::identity;
+use crate::terminal::humanize::command;
 use crate::terminal::output::{note, printable};
 use claimlock_common::application::{Database, History, State};
 
@@ -60,10 +61,11 @@ pub(crate) async fn warnings(
 
 pub(crate) fn about(history: &History) -> String {
     if let Some(function) = history.first(State::Unfinished) {
-        let (name, reference) = (&function.name, &function.reference);
+        let name = &function.name;
+        let end = command("steps end", Some(&function.reference), &[]);
         format!(
             "function {name} is unfinished, and continues whatever happens to the claim: {RULE} \
-             (claimlock steps end {reference})"
+             ({end})"
         )
     } else if let Some(function) = history.first(State::Ended) {
         let (name, state) = (&function.name, function.state_name());

@@ -9,7 +9,7 @@ use claimlock_client::{Client, Failure, FailureKind};
 use super::super::data_loss::warn_of_lost_claims;
 use super::claim::state;
 use super::search;
-use crate::terminal::humanize::shell_word;
+use crate::terminal::humanize::{command, shell_word};
 use crate::terminal::output::{Format, printable};
 use crate::{Error, exit};
 
@@ -69,10 +69,7 @@ pub(crate) async fn explain(
         }
     }
     let found = String::from_iter(found.into_iter().take(MAX_HINTS));
-    let search = format!(
-        "claimlock claims ls --all-tenants --key={}",
-        shell_word(key)
-    );
+    let search = command("claims ls --all-tenants", None, &[("key", key)]);
     let text = printable(&format!(
         "{error}{found}; to search every scope, run: {search}"
     ));
