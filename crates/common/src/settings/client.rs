@@ -1,12 +1,14 @@
 //! Settings of the subcommands that call a server.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use claimlock_client::{Client, Settings, TlsFiles};
 use clap::Args;
+use http::Uri;
 
 use super::file::ConfigFile;
 use super::flags::{Flags, Topics};
@@ -24,6 +26,7 @@ pub const TOPIC: Topic = Topic {
         CA_FILE,
         CERT_FILE,
         KEY_FILE,
+        INSECURE,
         CALL_TIMEOUT,
     ],
 };
@@ -65,6 +68,12 @@ const KEY_FILE: Setting = Setting::new(
     "PEM private key of the client certificate",
 );
 
+const INSECURE: Setting = Setting::switch(
+    "insecure",
+    "Allow a token or TLS files with a non-loopback http:// endpoint, for example in a mesh that \
+     encrypts the traffic",
+);
+
 const CALL_TIMEOUT: Setting = Setting::new(
     "call-timeout",
     "DURATION",
@@ -95,6 +104,8 @@ pub struct ClientSettings {
     pub ca_file: Option<PathBuf>,
     /// The files behind `identity_pem`, if they can be read again.
     pub identity_files: Option<(PathBuf, PathBuf)>,
+    /// Whether a token or TLS files may be combined with plaintext to another host.
+    pub insecure: bool,
     /// The timeout of a request and its retries, in addition to any wait.
     pub call_timeout: Duration,
     /// The caller's trace context, from `TRACEPARENT`.
@@ -113,9 +124,18 @@ impl ClientSettings {
             identity_pem,
             ca_file,
             identity_files,
+            insecure,
             call_timeout,
             traceparent,
         } = self;
+        let has_token = credential.is_some() || credential_file.is_some();
+        if !insecure && (has_token || ca_pem.is_some() || identity_pem.is_some()) {
+            let what = if has_token { "a token" } else { "a TLS file" };
+            let mut urls = endpoint
+                .split(',')
+                .filter_map(|url| url.trim().parse().ok());
+            urls.try_for_each(|url| refuse_plaintext(&url, what))?;
+        }
         let files = TlsFiles {
             ca: ca_file,
             identity: identity_files,
@@ -134,6 +154,22 @@ impl ClientSettings {
         Client::with_tls_files(settings, files)
             .map_err(|error| SettingsError::new(error.to_string()))
     }
+}
+
+/// Fails for an `http://` URL of another host. `what` shows that the caller needs TLS.
+pub fn refuse_plaintext(url: &Uri, what: &str) -> Result<(), SettingsError> {
+    let host = url.host().unwrap_or_default();
+    let is_local = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => address.to_canonical().is_loopback() || address.is_unspecified(),
+        Err(_) => host.eq_ignore_ascii_case("localhost"),
+    };
+    if is_local || url.scheme_str() != Some("http") {
+        return Ok(());
+    }
+    Err(SettingsError::new(format!(
+        "{what} is set, but http://{host} is not encrypted and not a loopback address; use \
+         https://, or set --insecure (CLAIMLOCK_INSECURE=true) if the network protects the traffic"
+    )))
 }
 
 impl fmt::Debug for ClientSettings {
@@ -212,10 +248,37 @@ pub fn read(mut sources: Sources) -> Result<ClientSettings, SettingsError> {
         credential_file,
         ca_pem: sources.optional(&CA_FILE, certificate_pem)?,
         identity_pem: certificate.zip(key),
+        insecure: sources.switch(&INSECURE)?,
         call_timeout: sources.duration(&CALL_TIMEOUT)?,
         // Set in traced builds and jobs. An invalid header value is dropped, not an error.
         traceparent: std::env::var_os("TRACEPARENT")
             .and_then(|text| text.into_string().ok())
             .filter(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plaintext_to_another_host_is_refused() {
+        for (url, is_allowed) in [
+            ("http://127.0.0.2:7420", true),
+            ("http://LocalHost", true),
+            ("http://[::1]:7420", true),
+            ("http://[::ffff:127.0.0.1]", true),
+            ("http://0.0.0.0:7420", true),
+            ("https://a.example", true),
+            ("HTTP://a.example", false),
+            ("http://192.0.2.1:7420", false),
+            ("http://[2001:db8::1]", false),
+            ("http://localhost.example", false),
+            ("http://127.0.0.1.example", false),
+            ("http://localhost@a.example", false),
+        ] {
+            let result = refuse_plaintext(&url.parse().unwrap(), "a token");
+            assert_eq!(result.is_ok(), is_allowed, "{url}");
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! Reads settings from flags and environment variables.
 
+use std::collections::HashSet;
 use std::marker::PhantomData;
 
 use clap::parser::ValueSource;
@@ -27,10 +28,13 @@ impl<T: Topics> Flags<T> {
 
 impl<T: Topics> Args for Flags<T> {
     fn augment_args(command: Command) -> Command {
-        command.args(Self::topics().flat_map(|topic| {
+        let args = Self::topics().flat_map(|topic| {
             let args = topic.settings.iter().map(arg);
             args.map(|arg| arg.help_heading(topic.heading))
-        }))
+        });
+        // A server and its clients both have `--insecure`, and `doctor` takes the settings of both.
+        let mut seen = HashSet::new();
+        command.args(args.filter(|arg| seen.insert(arg.get_id().clone())))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

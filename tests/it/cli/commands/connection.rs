@@ -97,6 +97,57 @@ async fn credential_is_never_printed() {
 }
 
 #[tokio::test]
+async fn plaintext_secrets_need_insecure() {
+    let (f, sh) = setup().await;
+    sh.write("secret", "tr0ub4dor");
+    // This reaches the server, although it is not written as a loopback address.
+    let (local, port) = (format!("http://{}", f.service.grpc), f.service.grpc.port());
+    let remote = format!("--endpoint {local},http://127.1:{port}");
+    let gateway = "gateway --scope-shared --upstream http://127.0.0.1:1";
+    for command in [
+        "once k",
+        "claims ls",
+        "doctor",
+        "console",
+        "bench lock",
+        gateway,
+    ] {
+        let job = if command == "once k" { "-- true" } else { "" };
+        let line = format!("{command} {remote} --credential-file secret {job}");
+        sh.fails(2, &line, &["http://127.1", "--insecure"]).await;
+    }
+    for (flags, name, value, code) in [
+        ("", "CLAIMLOCK_INSECURE", "", 0),
+        ("", "CLAIMLOCK_CREDENTIAL", "t", 2),
+        ("", "CLAIMLOCK_CA_FILE", "secret", 2),
+        (
+            "--client-key-file secret",
+            "CLAIMLOCK_CLIENT_CERT_FILE",
+            "secret",
+            2,
+        ),
+        ("--credential-file secret", "CLAIMLOCK_INSECURE", "false", 2),
+        ("--credential-file secret", "CLAIMLOCK_INSECURE", "true", 0),
+        ("--insecure", "CLAIMLOCK_CREDENTIAL", "t", 0),
+    ] {
+        let output = sh
+            .run_with_env(&format!("health {remote} {flags}"), name, value)
+            .await;
+        assert_eq!(output.code, code, "{flags} {name}: {output:?}");
+    }
+    sh.exits(0, "health --credential-file secret").await;
+    // Without --yes, verify stops at the prompt.
+    for (flags, refusal) in [
+        ("-H authorization:t", "--insecure"),
+        ("-H authorization:t --insecure", "--yes"),
+        ("-H accept:t", "--yes"),
+    ] {
+        let line = format!("verify http://127.1:{port}/ {flags}");
+        sh.fails(2, &line, &[refusal]).await;
+    }
+}
+
+#[tokio::test]
 async fn help_has_examples() {
     let (_port, sh) = offline();
     let help = sh.stdout(0, "--help").await;

@@ -9,6 +9,8 @@ use serde_json::Value;
 use super::usage;
 use crate::Error;
 use crate::terminal::input::Input;
+use claimlock_common::settings::client::refuse_plaintext;
+use claimlock_common::settings::values;
 
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -48,6 +50,10 @@ pub(super) struct RequestArgs {
     /// A different valid body, or @FILE [default: the body with an extra field]
     #[arg(long, value_name = "BODY")]
     other_body: Option<String>,
+
+    /// Allow credentials with a non-loopback http:// URL
+    #[arg(long, env = "CLAIMLOCK_INSECURE", value_parser = switch)]
+    insecure: bool,
 }
 
 /// Everything that may be sent. A variant is `None` if it cannot be derived.
@@ -110,6 +116,9 @@ impl RequestArgs {
         }
         let mut query = url::form_urlencoded::parse(url.query().unwrap_or("").as_bytes());
         let url_has_credential = query.any(|(name, _)| is_credential(&name.to_lowercase()));
+        if !self.insecure && (anonymous != user || url_has_credential) {
+            refuse_plaintext(&url, "a credential")?;
+        }
         Ok(Plan {
             method: self.method,
             other_user: (other_user != user).then_some(other_user),
@@ -122,6 +131,11 @@ impl RequestArgs {
             body,
         })
     }
+}
+
+/// As for a setting, an empty variable is unset.
+fn switch(text: &str) -> Result<bool, String> {
+    Ok(!text.trim().is_empty() && values::boolean(text.trim())?)
 }
 
 fn is_credential(name: &str) -> bool {
