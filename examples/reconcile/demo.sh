@@ -10,7 +10,7 @@ trap 'rm -f "$CHARGES"' EXIT
 echo id,request_id,status >"$CHARGES"
 
 charge() { # order, command
-    "$claimlock" once "$1" --scope "$scope" --uncertain -- sh -c "$2" "$claimlock"
+    "$claimlock" once "$1" --scope "$scope" -- sh -c "$2" "$claimlock"
 }
 expect() { # exit code, command...
     local code=0

@@ -1,7 +1,7 @@
 //! Signal handling. Signals are forwarded to a running job; otherwise they interrupt the CLI.
 
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -29,8 +29,8 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 /// Time allowed for a blocked reader of our output after a signal.
 pub(super) const READER_GRACE: Duration = Duration::from_secs(1);
 
-/// Set by the handlers of [`STOP_SIGNALS`], which remain installed until the process exits.
-static STOP_REQUESTED: OnceLock<Arc<AtomicBool>> = OnceLock::new();
+/// Set to the signal's number by the handlers of [`STOP_SIGNALS`], which remain installed until the process exits.
+static STOP_REQUESTED: OnceLock<Arc<AtomicUsize>> = OnceLock::new();
 
 /// A signal and its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Received {
 pub(super) struct Signals {
     received: mpsc::Receiver<Received>,
     handle: Handle,
-    stop_requested: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicUsize>,
     ctrl_c: bool,
     sigterm: bool,
 }
@@ -69,7 +69,7 @@ impl Signals {
             .iter()
             .filter(|signal| !ignored.contains(signal))
         {
-            signal_hook::flag::register(*signal, stop_requested.clone())?;
+            signal_hook::flag::register_usize(*signal, stop_requested.clone(), *signal as usize)?;
         }
         // Signals beyond this backlog are redundant and can be dropped.
         let (queue, received) = mpsc::channel(64);
@@ -100,7 +100,13 @@ impl Signals {
     /// Whether one of [`STOP_SIGNALS`] has arrived. The signal handler sets this; [`Self::next`] can lag behind the exit of
     /// a job that received the same Ctrl-C.
     pub(super) fn stop_requested(&self) -> bool {
-        self.stop_requested.load(Ordering::SeqCst)
+        self.stop_signal().is_some()
+    }
+
+    /// The last of [`STOP_SIGNALS`] that has arrived.
+    pub(super) fn stop_signal(&self) -> Option<i32> {
+        let signal = self.stop_requested.load(Ordering::SeqCst);
+        i32::try_from(signal).ok().filter(|signal| *signal != 0)
     }
 
     /// Whether [`Self::next`] has returned SIGTERM.
@@ -168,7 +174,7 @@ pub(super) fn write_unless_stopped(write: impl FnOnce() + Clone + Send + 'static
         return write();
     }
     while finished.recv_timeout(READER_GRACE) == Err(RecvTimeoutError::Timeout)
-        && !stop_requested.load(Ordering::SeqCst)
+        && stop_requested.load(Ordering::SeqCst) == 0
     {}
 }
 

@@ -5,6 +5,7 @@ mod claims;
 mod connection;
 mod console;
 mod environment;
+mod input;
 mod lead;
 mod lock;
 mod lock_lost;
@@ -32,7 +33,7 @@ use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// The subcommands that run a job.
-const WRAPPERS: [&str; 2] = ["lock job", "once job --ignore-arguments"];
+const WRAPPERS: [&str; 2] = ["lock job", "once job --retry --ignore-arguments"];
 /// Blocks until the file `go` exists.
 const WAIT: &str = "echo $$ > pid; while [ ! -e go ]; do sleep 0.02; done";
 

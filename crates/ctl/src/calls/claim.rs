@@ -83,17 +83,22 @@ pub struct ClaimCommand {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// How long to retain the key
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = any_duration)]
-    retention: Duration,
+    /// How long to retain the key [default: 24h, or the server's maximum if that is lower]
+    #[arg(long, value_name = "DURATION", value_parser = any_duration)]
+    retention: Option<Duration>,
 
     /// Time to wait for an in-flight claim to finish, at most 60s
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     wait: Option<Duration>,
 
-    /// If the lease expires, block takeover until an operator resolves the claim
+    /// If the lease expires, block takeover until an operator resolves the claim (the default for
+    /// a new claim; this flag also applies it to an existing one)
     #[arg(long)]
     uncertain: bool,
+
+    /// If the lease expires, let the next claim take over and do the work again
+    #[arg(long, conflicts_with = "uncertain")]
+    retry: bool,
 
     #[command(flatten)]
     output: JsonOutput,
@@ -117,13 +122,15 @@ impl ClaimCommand {
             claim_token: self.token.unwrap_or_else(claimlock_client::new_token),
             holder: self.holder.unwrap_or_else(connection::default_holder),
             lease: Some(wire(self.lease)),
-            retention: Some(wire(self.retention)),
+            retention: self.retention.map(wire),
             wait: self.wait.map(wire),
             request,
             ..Default::default()
         };
         if self.uncertain {
             request.set_on_lease_over(LeaseOverPolicy::MarkUncertain);
+        } else if self.retry {
+            request.set_on_lease_over(LeaseOverPolicy::TakeOver);
         }
         let response = client.claim(request).await?;
         output::response(

@@ -56,6 +56,8 @@ pub(crate) enum OutputMode {
 pub(crate) enum Termination {
     /// Exited or was killed by a signal.
     Exited(ExitStatus),
+    /// Exited with 0 after this signal told it to stop, so its work may be incomplete.
+    Stopped(i32),
     NotStarted(io::Error),
     /// Started, but its exit status is unavailable.
     Unknown(io::Error),
@@ -70,6 +72,7 @@ impl Termination {
                 (None, Some(signal)) => u8::try_from(128 + signal).unwrap_or(u8::MAX),
                 (None, None) => exit::INTERNAL,
             },
+            Self::Stopped(signal) => exit::signal_code(*signal),
             Self::NotStarted(error) if error.kind() == io::ErrorKind::NotFound => exit::NOT_FOUND,
             Self::NotStarted(_) => exit::CANNOT_RUN,
             Self::Unknown(_) => exit::INTERNAL,
@@ -87,7 +90,7 @@ impl Termination {
                     without_errno(error)
                 )
             }
-            Self::Unknown(_) | Self::Exited(_) => self.reason(),
+            _ => self.reason(),
         }
     }
 
@@ -98,6 +101,11 @@ impl Termination {
                 Some(signal) => format!("the command was ended by signal {signal}"),
                 None => format!("the command ended with exit code {}", self.exit_code()),
             },
+            Self::Stopped(signal) => {
+                format!(
+                    "the command exited with 0 after signal {signal}, so its outcome is unknown"
+                )
+            }
             Self::NotStarted(error) => {
                 format!("the command could not be started: {}", without_errno(error))
             }

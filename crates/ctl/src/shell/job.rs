@@ -53,15 +53,19 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Starts the supervisor. The command starts in [`Job::run`].
+    /// Starts the supervisor. The command starts in [`Job::run`], and does not inherit the variables in `unset`.
     pub(crate) fn start(
         line: &CommandLine,
+        unset: &[&str],
         variables: &[(&str, String)],
         output: OutputMode,
     ) -> io::Result<Self> {
         let (channel, remote) = Channel::open()?;
         let on_terminal = std::fs::File::open("/dev/tty").is_ok();
         let mut command = supervisor::command(line, &remote, on_terminal);
+        for name in unset {
+            command.env_remove(name);
+        }
         command.envs(variables.iter().map(|(name, value)| (name, value)));
         if output == OutputMode::Capture {
             command.stdout(Stdio::piped()).stderr(Stdio::piped());

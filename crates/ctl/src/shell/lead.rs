@@ -44,7 +44,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Waits for the lock NAME and runs the command while holding it. If the command fails or the lock
 /// is lost, it waits for the lock again.
 #[derive(Args)]
-#[command(after_help = HELP, mut_arg("lease", |lease| lease.default_value("15s")))]
+#[command(after_help = HELP)]
 pub struct LeadCommand {
     #[command(flatten)]
     job: LockedJob,
@@ -54,7 +54,8 @@ pub struct LeadCommand {
 }
 
 impl LeadCommand {
-    pub(crate) async fn run(self) -> Result<ExitCode, Error> {
+    pub(crate) async fn run(mut self) -> Result<ExitCode, Error> {
+        self.job.default_lease = Duration::from_secs(15);
         if let Some(code) = self.job.not_runnable() {
             return Ok(code);
         }
@@ -66,8 +67,8 @@ impl LeadCommand {
         code.inspect(|&code| signals.propagate_ctrl_c(code))
     }
 
-    async fn lead(&self, client: &Client, signals: &mut Signals) -> Result<ExitCode, Error> {
-        let (name, mut delay) = (&self.job.name, Duration::ZERO);
+    async fn lead(&mut self, client: &Client, signals: &mut Signals) -> Result<ExitCode, Error> {
+        let (name, mut delay) = (&self.job.name.clone(), Duration::ZERO);
         note(format_args!("campaigning for {name}"));
         loop {
             let campaign = async {
@@ -78,7 +79,11 @@ impl LeadCommand {
             let held = tokio::select! {
                 biased;
                 code = stop_signal(signals) => return Ok(code),
-                held = campaign => held?,
+                held = campaign => held,
+            };
+            let held = match held {
+                Err(refusal) if self.job.fit_lease(&refusal) => continue,
+                held => held?,
             };
             note(format_args!(
                 "leading {name} in term {}",

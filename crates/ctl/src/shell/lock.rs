@@ -106,7 +106,7 @@ pub struct LockCommand {
 }
 
 impl LockCommand {
-    pub(crate) async fn run(self) -> Result<ExitCode, Error> {
+    pub(crate) async fn run(mut self) -> Result<ExitCode, Error> {
         // Fail before acquiring, or --hold-at-least would block a node that can run the command.
         if let Some(code) = self.job.not_runnable() {
             return Ok(code);
@@ -150,7 +150,16 @@ impl LockCommand {
     }
 
     /// An error comes with the resource that it concerns.
-    async fn acquire(&self, client: &Client) -> Result<Vec<HeldLock>, (String, LockError)> {
+    async fn acquire(&mut self, client: &Client) -> Result<Vec<HeldLock>, (String, LockError)> {
+        loop {
+            match self.try_acquire(client).await {
+                Err((_, LockError::NotStarted(refusal))) if self.job.fit_lease(&refusal) => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_acquire(&self, client: &Client) -> Result<Vec<HeldLock>, (String, LockError)> {
         let (name, progress) = (&self.job.name, Progress::spinner());
         if !self.also.is_empty() {
             let locks = Vec::from_iter(self.also.iter().chain([name]).map(|name| self.lock(name)));

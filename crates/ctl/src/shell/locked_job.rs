@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use claimlock_client::internal::resource_name;
-use claimlock_client::{HeldLock, Lock, Loss};
+use claimlock_client::{Failure, HeldLock, Lock, Loss};
 use clap::Args;
 use futures_util::future::{join_all, select_all};
 use serde_json::Value;
@@ -20,6 +20,8 @@ use claimlock_common::settings::any_duration;
 const LOSS_DETECTION_TIME: Duration = Duration::from_secs(5);
 /// The server's limit.
 const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
+/// A shorter lease would be lost to an ordinary delay.
+const MIN_FITTED_LEASE: Duration = Duration::from_secs(1);
 /// Linux cannot start a program if a variable and its name exceed 128 KiB.
 const MAX_VARIABLE_LENGTH: usize = 127 * 1024;
 
@@ -31,9 +33,13 @@ pub(super) struct LockedJob {
     #[command(flatten)]
     command: CommandLine,
 
-    /// Lease duration, from 1ms to 24h; renewed automatically
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
-    lease: Duration,
+    /// Lease duration, from 1ms to 24h; renewed automatically [default: 30s for lock and 15s for
+    /// lead, or less if a lock quorum requires it]
+    #[arg(long, value_name = "DURATION", value_parser = any_duration)]
+    lease: Option<Duration>,
+
+    #[arg(skip = Duration::from_secs(30))]
+    pub(super) default_lease: Duration,
 
     /// Time the lock stays unavailable after its lease expires, at most 60s [default: --kill-after,
     /// plus 5s with --end-on-close]
@@ -65,7 +71,7 @@ impl LockedJob {
     pub(super) fn lock(&self, resource: &str) -> Lock {
         let lock = Lock::new(resource)
             .holder(self.holder.clone().unwrap_or_default())
-            .lease(self.lease)
+            .lease(self.lease())
             .end_on_close(self.end_on_close);
         match self.lock_delay() {
             Duration::ZERO => lock,
@@ -105,7 +111,7 @@ impl LockedJob {
             ("CLAIMLOCK_FENCING_TOKENS", tokens),
             ("CLAIMLOCK_TOKEN", named.token().to_owned()),
         ];
-        let started = Job::start(&self.command, &variables, OutputMode::Inherit);
+        let started = Job::start(&self.command, &[], &variables, OutputMode::Inherit);
         let (ended, loss, may_remain) = match started {
             Ok(mut job) => {
                 job.on_exit = on_exit;
@@ -135,6 +141,23 @@ impl LockedJob {
         (ended, error.or(losses.into_iter().flatten().next()))
     }
 
+    fn lease(&self) -> Duration {
+        self.lease.unwrap_or(self.default_lease)
+    }
+
+    /// Shortens the default lease to what a lock quorum's refusal allows, and returns whether it
+    /// did. The lock delay stays, because the job needs that time to stop.
+    pub(super) fn fit_lease(&mut self, refusal: &Failure) -> bool {
+        let fitted = || {
+            let (sum, _) = refusal.message.split_once(" on a lock quorum")?;
+            let limit = any_duration(sum.split_once(") must be at most ")?.1).ok()?;
+            let lease = limit.checked_sub(self.lock_delay())?;
+            (self.lease.is_none() && (MIN_FITTED_LEASE..self.default_lease).contains(&lease))
+                .then_some(lease)
+        };
+        fitted().map(|lease| self.default_lease = lease).is_some()
+    }
+
     fn lock_delay(&self) -> Duration {
         self.lock_delay.unwrap_or_else(|| {
             let detection_time = if self.end_on_close {
@@ -149,7 +172,7 @@ impl LockedJob {
 
     async fn run_job(&self, job: &mut Job, locks: &[HeldLock], signals: &mut Signals) -> Outcome {
         let lock_delay = self.lock_delay();
-        let (mut kill_after, mut horizon) = (self.kill_after, self.lease);
+        let (mut kill_after, mut horizon) = (self.kill_after, self.lease());
         if self.end_on_close {
             // The lock delay starts when this process dies or stops answering pings, however much of the lease is left.
             kill_after =
@@ -157,7 +180,7 @@ impl LockedJob {
             horizon = LOSS_DETECTION_TIME;
         }
         let terms = Terms {
-            lease: self.lease,
+            lease: self.lease(),
             kill_after,
             on_expiry: OnExpiry::Terminate { lock_delay },
         };

@@ -7,14 +7,15 @@ mod stored;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::{InFlight, Mismatch, Replay, Uncertain};
-use claimlock_client::{Attempt, Claim, Client, Effect, Policy, Request};
+use claimlock_client::proto::{GetClaimRequest, InFlight, Mismatch, Replay, Uncertain};
+use claimlock_client::{Attempt, Claim, Client, Effect, FailureKind, Policy, Request};
 use clap::Args;
 
 use super::command::{self, CommandLine, OutputMode, Termination};
 use super::job::{self, Job, OnExpiry, Outcome, Terms};
 use crate::connection::ConnectionArgs;
 use crate::signals::{INTERRUPTED, Signals};
+use crate::terminal::humanize;
 use crate::terminal::output::{note, printable};
 use crate::terminal::progress::Progress;
 use crate::{Error, connection, exit};
@@ -26,14 +27,15 @@ use stored::StoredResult;
 const HELP: &str = concat!(
     "\
 Examples:
-  Run a daily report on whichever node starts first:
-    claimlock once \"report-$(date +%F)\" -- make-report --mail
+  Send a payout at most once, even after a crash:
+    claimlock once \"payout-$ID\" -- send-payout \"$ID\"
 
-  Never retry a payout automatically after a crash:
-    claimlock once \"payout-$ID\" --uncertain -- send-payout \"$ID\"
+  Run a daily report on whichever node starts first, and again if it fails:
+    claimlock once \"report-$(date +%F)\" --retry -- make-report
 
-  Run a migration in one pod while the others wait for it:
-    claimlock once \"migrate-$VERSION\" --wait 10m -- ./migrate.sh
+  Run a migration in one pod while the others wait, and skip it for 30 days:
+    claimlock once \"migrate-$VERSION\" --retention 30d --wait 10m \\
+      -- ./migrate.sh
 
 The command receives CLAIMLOCK_KEY, CLAIMLOCK_SCOPE, CLAIMLOCK_TOKEN, CLAIMLOCK_FENCING_TOKEN, \
 CLAIMLOCK_ATTEMPT (starting at 1) and CLAIMLOCK_TAKEN_OVER (1 if an earlier run may have had side \
@@ -41,23 +43,23 @@ effects, otherwise 0) in its environment. If an earlier run saved a checkpoint w
 renew claim, CLAIMLOCK_CHECKPOINT is the path of a file that contains it.
 
 Output is streamed while the command runs. If it exits with 0, its exit code and output are \
-stored, and later invocations replay them without running it. By default, a command that fails \
-or crashes runs again on the next invocation; use --uncertain for a payment. In contrast, the \
-client libraries' claim.once never repeats its database write.
+stored, and later invocations replay them without running it. A command that fails, crashes or is \
+interrupted may have had side effects, so its key is uncertain: it does not run again until an \
+operator resolves the claim. With --retry, the next invocation runs it again.
 
-If the lease cannot be renewed, the job is paused before another run can take over. It resumes when the lease is \
-renewed, and is killed if the claim was taken over. With --uncertain there is no takeover, so it keeps running.
+With --retry, a job whose lease cannot be renewed is paused before another run can take over. It resumes when the \
+lease is renewed, and is killed if the claim was taken over. Otherwise there is no takeover, so it keeps running.
 
 ",
     exit::codes!(
         "
-   *  the command's exit code, also on replay; 128 + N if killed by signal N
+   *  the command's exit code, also on replay; 128 + N after signal N
   65  the key was used with a different command or arguments
   74  the command ran, but its result could not be stored
   75  the command is running elsewhere (override with -E)
   76  the claim was taken over or resolved while the command ran
   79  the result of an earlier run is uncertain; see claimlock claims resolve
-  81  already completed, but the exit code is no longer stored
+  81  already completed, but the exit code or the output is not stored
  126  the command could not be run
  127  the command was not found
 "
@@ -97,27 +99,32 @@ pub struct Once {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// How long to retain the key
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = any_duration)]
-    retention: Duration,
+    /// How long to retain the key [default: 24h, or the server's maximum if that is lower]
+    #[arg(long, value_name = "DURATION", value_parser = any_duration)]
+    retention: Option<Duration>,
 
     /// Time to wait if the command is running elsewhere
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = any_duration)]
     wait: Duration,
 
     /// If a run fails or its lease expires, block further runs until an operator resolves the claim
+    /// (the default)
     #[arg(long)]
     uncertain: bool,
+
+    /// If a run fails or its lease expires, let the next invocation run the command again
+    #[arg(long, conflicts_with = "uncertain")]
+    retry: bool,
 
     /// Store and replay failures too, except for a run interrupted by a signal to claimlock
     #[arg(long)]
     keep_failure: bool,
 
-    /// Store only the exit code, not the output
+    /// Store only the exit code, and accept a replay without output
     #[arg(long)]
     no_output: bool,
 
-    /// Maximum output size to store; larger output is streamed but not stored
+    /// Maximum output size to store; larger output is streamed, and a replay exits with 81
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = any_size)]
     max_output: usize,
 
@@ -150,12 +157,12 @@ impl Once {
                 Ok(Attempt::Claimed(claim)) => self.execute(claim, tenant, &mut signals).await,
                 Ok(Attempt::Replay(replay)) => tokio::select! {
                     // Printing blocks if nothing reads the output.
-                    code = tokio::task::spawn_blocking(|| replay_result(replay)) => {
+                    code = tokio::task::spawn_blocking(move || replay_result(replay, self.no_output)) => {
                         code.unwrap_or(Ok(exit::INTERNAL.into()))
                     }
                     received = signals.next() => Ok(received.exit_code()),
                 },
-                Ok(refused) => self.refused(&refused),
+                Ok(refused) => self.refused(&refused, &client, &tenant).await,
                 // `finish` waits for any undelivered grant to be abandoned.
                 Err(failure) => Err(failure),
             },
@@ -176,10 +183,13 @@ impl Once {
                     .unwrap_or_else(connection::default_holder),
             )
             .lease(self.lease())
-            .retention(self.retention)
+            .on_lease_over(match self.retry {
+                true => Policy::TakeOver,
+                false => Policy::MarkUncertain,
+            })
             .wait(self.wait);
-        if self.uncertain {
-            request = request.on_lease_over(Policy::MarkUncertain);
+        if let Some(retention) = self.retention {
+            request = request.retention(retention);
         }
         if !self.ignore_arguments {
             request = request.body(self.arguments());
@@ -239,7 +249,9 @@ impl Once {
             let path = file.path().to_string_lossy().into_owned();
             variables.push(("CLAIMLOCK_CHECKPOINT", path));
         }
-        let started = Job::start(&self.command, &variables, OutputMode::Capture);
+        // That of an enclosing `once` would make this job skip work that it has not done.
+        let unset = ["CLAIMLOCK_CHECKPOINT"];
+        let started = Job::start(&self.command, &unset, &variables, OutputMode::Capture);
         let mut job = match started {
             Ok(job) => job,
             Err(error) => {
@@ -253,10 +265,10 @@ impl Once {
         let terms = Terms {
             lease: self.lease(),
             kill_after: self.kill_after,
-            on_expiry: if self.uncertain {
-                OnExpiry::Continue
-            } else {
+            on_expiry: if self.retry {
                 OnExpiry::Pause
+            } else {
+                OnExpiry::Continue
             },
         };
         let running = job.run(
@@ -270,16 +282,19 @@ impl Once {
             loss,
             interrupted,
         } = running.await;
-        // A job that succeeds after another signal may have handled it long ago, as with a reload on SIGHUP.
-        let stopping = signals.received_sigterm() || (interrupted && ended.exit_code() != 0);
-        let reader_limit = stopping.then_some(self.kill_after);
+        // A job that is told to stop often exits with 0, however much of its work is left.
+        let ended = match signals.stop_signal() {
+            Some(signal) if interrupted && ended.exit_code() == 0 => Termination::Stopped(signal),
+            _ => ended,
+        };
+        let reader_limit = (interrupted || signals.received_sigterm()).then_some(self.kill_after);
         let captured = captured.finish(signals, reader_limit).await;
         if loss.is_some() {
             return Ok(ExitCode::from(exit::LOST));
         }
         let done = match &ended {
-            Termination::NotStarted(_) | Termination::Unknown(_) => false,
             Termination::Exited(status) => status.success() || (self.keep_failure && !interrupted),
+            _ => false,
         };
         if !done {
             return Ok(self.abandon(claim, &ended, signals).await);
@@ -306,20 +321,27 @@ impl Once {
     }
 
     async fn store(&self, mut claim: Claim, stored: StoredResult) -> Result<(), Error> {
-        let without_output = stored.without_output();
-        // A value above the key's retention has no effect and could exceed the server's limit.
-        let retention = self.output_retention.map(|kept| kept.min(self.retention));
-        let mut result = claim
-            .complete(Some(stored.into_response()), retention)
-            .await;
-        if result
-            .as_ref()
-            .is_err_and(|failure| failure.reason == "TOO_LARGE")
-        {
-            note("output exceeds the server's size limit; storing only the exit code");
-            let response = without_output.into_response();
-            result = claim.complete(Some(response), retention).await;
-        }
+        let mut smaller = Some(stored.without_output().into_response());
+        let (mut response, mut retention) = (Some(stored.into_response()), self.output_retention);
+        // The work is done, so store as much as the server's limits allow.
+        let result = loop {
+            match claim.complete(response.clone(), retention).await {
+                Err(failure) if failure.reason == "TOO_LARGE" && response.is_some() => {
+                    response = smaller.take();
+                    note(match response {
+                        Some(_) => {
+                            "output exceeds the server's size limit; storing only the exit code"
+                        }
+                        None => "the server has no room for the exit code; storing no result",
+                    });
+                }
+                // Above the server's maximum, which then applies instead.
+                Err(failure) if failure.kind == FailureKind::Invalid && retention.is_some() => {
+                    retention = None;
+                }
+                result => break result,
+            }
+        };
         match result {
             Ok(Ok(())) => Ok(()),
             Ok(Err(loss)) => Err(Error::Outcome {
@@ -344,7 +366,7 @@ impl Once {
                 note(ended.describe(&self.command));
                 Effect::None
             }
-            Termination::Unknown(_) => {
+            Termination::Unknown(_) | Termination::Stopped(_) => {
                 note(ended.describe(&self.command));
                 Effect::Unknown
             }
@@ -366,8 +388,35 @@ impl Once {
         command::code(ended)
     }
 
-    fn refused(&self, refused: &Attempt) -> Result<ExitCode, Error> {
+    /// The command that resolves this claim, for an operator whose credential may cover other tenants.
+    async fn resolve_command(&self, client: &Client, tenant: &str) -> String {
+        let mut tenant = tenant.to_owned();
+        if tenant.is_empty() {
+            let found = client.get_claim(GetClaimRequest {
+                scope: self.scope.clone(),
+                key: self.key.clone(),
+                ..Default::default()
+            });
+            // Only the server knows the credential's tenant, and it may not allow the lookup.
+            let claim = found.await.ok().and_then(|found| found.claim);
+            tenant = claim.map_or("TENANT".to_owned(), |claim| claim.tenant);
+        }
+        let flags = [
+            ("tenant", &*tenant),
+            ("scope", &self.scope),
+            ("reason", "REASON"),
+        ];
+        humanize::command("claims resolve", Some(&self.key), &flags)
+    }
+
+    async fn refused(
+        &self,
+        refused: &Attempt,
+        client: &Client,
+        tenant: &str,
+    ) -> Result<ExitCode, Error> {
         let key = &self.key;
+        let resolve = self.resolve_command(client, tenant);
         let (code, text) = match refused {
             Attempt::InFlight(in_flight) => {
                 (self.conflict_exit_code, in_flight_message(key, in_flight))
@@ -377,8 +426,9 @@ impl Once {
                 format!(
                     "{key} was first used with a different command or arguments ({}), or without \
                      --ignore-arguments; that work may be done, so only if it is safe to repeat, \
-                     run claimlock claims resolve {key} --forget",
-                    printable(operation)
+                     run: {} --forget",
+                    printable(operation),
+                    resolve.await
                 ),
             ),
             Attempt::Uncertain(Uncertain {
@@ -387,7 +437,9 @@ impl Once {
                 exit::UNCERTAIN,
                 format!(
                     "{key} is uncertain: attempt {attempt} by {holder:?} failed or stopped \
-                     renewing and may have had side effects; see claimlock claims resolve"
+                     renewing and may have had side effects; once you have checked, add --complete \
+                     (done) or --forget (run again) to: {}",
+                    resolve.await
                 ),
             ),
             Attempt::Lost(loss) => (exit::LOST, format!("{key} could not be claimed: {loss}")),
@@ -414,12 +466,12 @@ fn in_flight_message(key: &str, in_flight: &InFlight) -> String {
     }
 }
 
-fn replay_result(replay: Replay) -> Result<ExitCode, Error> {
+fn replay_result(replay: Replay, no_output: bool) -> Result<ExitCode, Error> {
     let Some(response) = replay.response else {
         return Err(Error::Outcome {
             code: exit::RESPONSE_GONE,
             text: "already completed; the exit code and output are no longer stored".to_owned(),
         });
     };
-    StoredResult::from_response(response.into()).replay()
+    StoredResult::from_response(response.into()).replay(no_output)
 }

@@ -40,7 +40,7 @@ async fn ignored_sigchld_keeps_the_exit_code() {
         let output = run_ignoring("CHLD", &sh, wrapper).await;
         assert_eq!(output, RunOutput::printing(3, "ran\n"));
     }
-    let line = "once job --ignore-arguments -- sh attempt";
+    let line = "once job --retry --ignore-arguments -- sh attempt";
     sh.prints(0, line, "2 1\n").await;
 }
 

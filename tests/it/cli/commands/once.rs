@@ -24,11 +24,11 @@ async fn replay_is_byte_exact() {
 }
 
 #[tokio::test]
-async fn failure_is_retried_as_a_takeover() {
+async fn retry_takes_over_after_a_failure() {
     let (_f, sh) = setup().await;
     write_job(&sh, "sh attempt; exit $((3 - CLAIMLOCK_ATTEMPT))");
     for (code, attempt) in [(2, "1 0\n"), (1, "2 1\n"), (0, "3 1\n"), (0, "3 1\n")] {
-        sh.prints(code, "once k -- sh job", attempt).await;
+        sh.prints(code, "once k --retry -- sh job", attempt).await;
     }
     assert_eq!(runs(&sh), 3);
 }
@@ -57,11 +57,70 @@ async fn spawn_failure_has_no_effect() {
 async fn uncertain_failure_is_not_retried() {
     let (_f, sh) = setup().await;
     write_job(&sh, "exit 1");
-    sh.prints(1, "once k --uncertain -- sh job", "").await;
-    for line in ["once k --uncertain -- sh job", "once k -- sh job"] {
-        sh.fails(79, line, &["claimlock claims resolve"]).await;
+    for first in ["a", "b --uncertain"] {
+        sh.prints(1, &format!("once {first} -- sh job"), "").await;
     }
-    assert_eq!(runs(&sh), 1);
+    for again in ["a", "a --retry", "b", "b --uncertain"] {
+        sh.exits(79, &format!("once {again} -- sh job")).await;
+    }
+    sh.exits(2, "once c --uncertain --retry -- sh job").await;
+    assert_eq!(runs(&sh), 2);
+}
+
+#[tokio::test]
+async fn printed_command_forgets_exactly_its_claim() {
+    let (_f, sh) = setup().await;
+    for (key, tenant, job, code) in [
+        ("a; touch hit", "shop", "true", 65),
+        ("$(touch hit) 'x\"", "", "false", 79),
+    ] {
+        let once = async |job| {
+            let mut command = sh.command("once", &[key, "--scope", "my scope", "--", job]);
+            command.env("CLAIMLOCK_TENANT", tenant);
+            run(command).await
+        };
+        once("false").await;
+        let refused = once(job).await;
+        refused.assert_error(code, &["--tenant="]);
+        let (_, hint) = refused.stderr.trim().rsplit_once(": claimlock").unwrap();
+        let action = if code == 79 { "--forget" } else { "" };
+        let mut pasted = sh.through("sh", &["-c", &format!("$0{hint} {action} --yes")], "");
+        pasted.env("CLAIMLOCK_TENANT", "operator");
+        let output = run(pasted).await;
+        assert_eq!((output.code, sh.exists("hit")), (0, false), "{output:?}");
+        assert_eq!(once("true").await.code, 0, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn defaults_fit_the_servers_limits() {
+    let settings = claimlock::testing::Config {
+        max_retention: HOUR * 12,
+        ..crate::support::service::patient()
+    };
+    let f = Fixture::with(Backend::Redis, settings).await;
+    let sh = shell(f.service.grpc);
+    for (line, first, second) in [
+        ("once a -- true", 0, 0),
+        ("once b --output-retention 20h -- true", 0, 0),
+        ("claim c", 0, 75),
+        ("once d --retention 24h -- true", 2, 2),
+    ] {
+        sh.exits(first, line).await;
+        sh.exits(second, line).await;
+    }
+}
+
+#[tokio::test]
+async fn claim_names_only_a_chosen_policy() {
+    let (mut f, sh) = setup().await;
+    for first in ["a", "b --uncertain", "c --retry", "d --retry"] {
+        sh.exits(0, &format!("claim {first}")).await;
+    }
+    f.advance(HOUR);
+    for (again, code) in [("a --retry", 79), ("b", 79), ("c", 0), ("d --retry", 0)] {
+        sh.exits(code, &format!("claim {again}")).await;
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn takeover_after_sigkill() {
     let (mut f, sh) = setup().await;
-    let line = "once job --ignore-arguments -- sh";
+    let line = "once job --retry --ignore-arguments -- sh";
     let (process, job) = start_job(&sh, &format!("{line} wait")).await;
     process.signal(Signal::SIGKILL);
     wait_for_exit(job).await;
@@ -16,7 +16,7 @@ async fn takeover_after_sigkill() {
 #[tokio::test]
 async fn uncertain_after_sigkill() {
     let (mut f, sh) = setup().await;
-    let line = "once job --uncertain -- sh wait";
+    let line = "once job -- sh wait";
     let (process, job) = start_job(&sh, line).await;
     process.signal(Signal::SIGKILL);
     wait_for_exit(job).await;
@@ -27,7 +27,7 @@ async fn uncertain_after_sigkill() {
 #[tokio::test]
 async fn takeover_while_paused_stops_the_job() {
     let (f, sh) = setup().await;
-    let line = "once job --lease 200ms --ignore-arguments -- sh wait";
+    let line = "once job --retry --lease 200ms --ignore-arguments -- sh wait";
     let (process, job) = start_job(&sh, line).await;
     process.signal(Signal::SIGSTOP);
     let mut takeover = claim_as_sh("job", "other");
@@ -49,9 +49,14 @@ async fn assert_stored(process: Process, sh: &Shell) {
 
 #[tokio::test]
 async fn job_survives_outage_longer_than_lease() {
+    tokio::join!(survives_outage(""), survives_outage("--retry"));
+}
+
+async fn survives_outage(policy: &str) {
     let (f, _) = setup().await;
     let (proxy, sh) = proxied(&f);
-    let (process, _) = start_job(&sh, "once job --lease 300ms -- sh wait").await;
+    let line = format!("once job {policy} --lease 300ms -- sh wait");
+    let (process, _) = start_job(&sh, &line).await;
     proxy.set(Mode::Cut).await;
     tokio::time::sleep(Duration::from_millis(600)).await;
     proxy.set(Mode::Pass).await;
@@ -144,7 +149,13 @@ async fn next_attempt_gets_the_checkpoint() {
          else echo half > progress; {save} progress && exit 9; fi"
     );
     sh.write("job", job);
-    let line = "once k --scope cron -- sh job";
-    sh.exits(9, line).await;
-    assert_eq!(sh.exits(0, line).await.stdout, "half\n");
+    let line = "once k --retry --scope cron --ignore-arguments -- sh";
+    sh.exits(9, &format!("{line} job")).await;
+    // A nested job has its own claim, but a lock belongs to this one.
+    let print = "sh -c 'echo ${CLAIMLOCK_CHECKPOINT+checkpoint} $CLAIMLOCK_RESOURCE'";
+    let nested =
+        format!("sh job; {FILE} lock r -- {print}; {FILE} lock r -- {FILE} once inner -- {print}");
+    sh.write("nested", nested);
+    let output = sh.exits(0, &format!("{line} nested")).await;
+    assert_eq!(output.stdout, "half\ncheckpoint r\nr\n");
 }

@@ -21,7 +21,8 @@ async fn max_output() {
     let first = sh.exits(0, line).await;
     assert_eq!(first.stdout.len(), 100_001);
     assert_contains(&first.stderr, &["100000"]);
-    assert_eq!(sh.fails(0, line, &[]).await.stderr.lines().count(), 1);
+    sh.fails(81, line, &["--no-output"]).await;
+    sh.exits(0, "once over --no-output -- sh over").await;
     assert_eq!(runs(&sh), 1);
 
     sh.write("fits", print_bytes(100_000));
@@ -33,18 +34,23 @@ async fn max_output() {
 
 #[tokio::test]
 async fn output_over_server_limit_is_omitted() {
-    let settings = Config {
-        max_response_body: 1000,
-        ..crate::support::service::patient()
-    };
-    let f = Fixture::with(Backend::Redis, settings).await;
-    let sh = shell(f.service.grpc);
-    sh.write("job", print_bytes(1001));
-    let first = sh.exits(0, "once job -- sh job").await;
-    assert_eq!(first.stdout.len(), 1001);
-    assert_contains(&first.stderr, &["output"]);
-    sh.exits(0, "once job -- sh job").await;
-    assert_eq!(runs(&sh), 1);
+    for (max_response_headers, without_output) in [(1000, 0), (0, 81)] {
+        let settings = Config {
+            max_response_body: 1000,
+            max_response_headers,
+            ..crate::support::service::patient()
+        };
+        let f = Fixture::with(Backend::Redis, settings).await;
+        let sh = shell(f.service.grpc);
+        sh.write("job", print_bytes(1001));
+        let first = sh.exits(0, "once job -- sh job").await;
+        assert_eq!(first.stdout.len(), 1001);
+        assert_contains(&first.stderr, &["output"]);
+        sh.exits(81, "once job -- sh job").await;
+        sh.exits(without_output, "once job --no-output -- sh job")
+            .await;
+        assert_eq!(runs(&sh), 1);
+    }
 }
 
 #[tokio::test]
@@ -92,10 +98,11 @@ async fn stored_despite_closed_stdout() {
 async fn stored_despite_blocked_stdout() {
     let (_f, sh) = setup().await;
     // Overflows the pipe to the test, but not also the pipe from the job.
-    sh.write("job", format!("{}; echo $$ > pid", print_bytes(120_000)));
-    let (mut process, job) = start_job(&sh, "once job -- sh job").await;
+    sh.write("job", format!("{}; echo $PPID > pid", print_bytes(120_000)));
+    // The supervisor exits only after the wrapper knows that the job was not interrupted.
+    let (mut process, supervisor) = start_job(&sh, "once job -- sh job").await;
     let _unread = process.take_stdout();
-    wait_for_exit(job).await;
+    wait_for_exit(supervisor).await;
     process.signal(Signal::SIGTERM);
     assert_contains(&process.exits(0).await.stderr, &["may be missing"]);
     assert_eq!(sh.stdout(0, "once job -- sh job").await.len(), 120_000);
@@ -105,10 +112,10 @@ async fn stored_despite_blocked_stdout() {
 #[tokio::test]
 async fn one_signal_ends_job_and_blocked_output() {
     let (f, _) = setup().await;
-    for (signal, trap, code, total_runs) in [
-        (Signal::SIGTERM, "'exit 0'", 0, 1),
-        (Signal::SIGTERM, "-", 143, 2),
-        (Signal::SIGHUP, "-", 129, 2),
+    for (key, signal, trap, code) in [
+        ("a", Signal::SIGTERM, "'exit 0'", 143),
+        ("b", Signal::SIGTERM, "-", 143),
+        ("c", Signal::SIGHUP, "-", 129),
     ] {
         let sh = shell(f.service.grpc);
         let print = print_bytes(120_000);
@@ -117,7 +124,7 @@ async fn one_signal_ends_job_and_blocked_output() {
             format!("trap {trap} TERM; exec 2>&-; {print}; {WAIT}"),
         );
         // The warning about the limit goes to the same full pipe.
-        let line = format!("once {code} --max-output 1KB --kill-after 1s -- sh job");
+        let line = format!("once {key} --retry --max-output 1KB --kill-after 1s -- sh job");
         let merged = ["-c", r#"exec "$0" "$@" 2>&1"#];
         let mut process = Process::start(sh.through("sh", &merged, &line));
         sh.pid("pid").await;
@@ -126,7 +133,7 @@ async fn one_signal_ends_job_and_blocked_output() {
         process.exits(code).await;
         sh.touch("go");
         sh.exits(0, &line).await;
-        assert_eq!(runs(&sh), total_runs, "exit code {code}");
+        assert_eq!(runs(&sh), 2, "{key}");
     }
 }
 
@@ -139,7 +146,7 @@ async fn slow_reader_gets_output_after_sigterm() {
     process.signal(Signal::SIGTERM);
     // Longer than the grace period of a signal that follows the job's exit.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(process.exits(0).await.stdout.len(), 120_000);
+    assert_eq!(process.exits(143).await.stdout.len(), 120_000);
 }
 
 #[tokio::test]

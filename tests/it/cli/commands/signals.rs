@@ -25,7 +25,7 @@ async fn killed_job_may_have_had_an_effect() {
     process.signal(Signal::SIGTERM);
     assert_eq!(process.wait().await, RunOutput::printing(143, ""));
     let claim = f.get_claim("job").await.unwrap();
-    assert_eq!(claim.state(), ClaimState::LeaseOver);
+    assert_eq!(claim.state(), ClaimState::Uncertain);
     assert_contains(&claim.abandon_reason, &["15"]);
 }
 
@@ -59,12 +59,15 @@ async fn sigterm_cancels_the_final_call() {
     let cases = [("lock r", 0, 0), ("once ok", 0, 74), ("once failed", 3, 3)];
     let cases = cases.map(async |(wrapper, job_code, code)| {
         let (proxy, sh) = proxied(&f);
-        sh.write("job", format!("{WAIT}; exit {job_code}"));
+        sh.write(
+            "job",
+            format!("echo $PPID > supervisor; {WAIT}; exit {job_code}"),
+        );
         let line = format!("{wrapper} --call-timeout 10m -- sh job");
-        let (process, job) = start_job(&sh, &line).await;
+        let (process, _) = start_job(&sh, &line).await;
         proxy.set(Mode::Cut).await;
         sh.touch("go");
-        wait_for_exit(job).await;
+        wait_for_exit(sh.pid("supervisor").await).await;
         let pid = process.pid();
         let mut exit = std::pin::pin!(process.exits(code));
         // The first signal may only end the wait for the job's background processes.

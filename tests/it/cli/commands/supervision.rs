@@ -43,7 +43,7 @@ async fn realtime_no_overlap_with_next_holder() {
         (Fault::Partition, "1h", Some(76)),
     ];
     let (f, next) = &setup().await;
-    for wrapper in ["lock --lock-delay 200ms", "once --ignore-arguments"] {
+    for wrapper in ["lock --lock-delay 200ms", "once --retry --ignore-arguments"] {
         let runs = (0..).zip(cases).map(async |(name, (fault, grace, code))| {
             let (proxy, sh) = proxied(f);
             write_job(&sh);
@@ -127,30 +127,41 @@ async fn daemons_survive_only_a_normal_exit() {
 }
 
 #[tokio::test]
-async fn interrupted_run_stored_only_on_success() {
+async fn interrupted_run_is_not_stored() {
     let (_f, sh) = setup().await;
-    for (signal, trap, code, retry) in [
-        ("TERM", "-", 143, "again\n"),
-        ("USR1", "-", 138, "again\n"),
-        ("TERM", "exit 1", 1, "again\n"),
-        ("TERM", "exit 0", 0, ""),
+    for (signal, trap, code) in [
+        ("TERM", "-", 143),
+        ("USR1", "-", 138),
+        ("TERM", "exit 1", 1),
+        ("TERM", "exit 0", 143),
+        ("HUP", "exit 0", 129),
+        ("INT", "exit 0", 130),
+        ("QUIT", "exit 0", 131),
+        // This signal does not ask the job to stop.
+        ("USR1", "exit 0", 0),
     ] {
-        let line = format!("once {code} --keep-failure --ignore-arguments -- sh job");
-        let job = format!("trap '{trap}' {signal}; kill -{signal} $PPID; {WAIT} 2>/dev/null");
-        sh.write("job", job);
-        sh.exits(code, &line).await;
-        sh.write("job", "echo again");
-        sh.prints(0, &line, retry).await;
+        for (policy, retry) in [("", (79, "")), ("--retry", (0, "again\n"))] {
+            let line = format!(
+                "once {signal}{}{policy} {policy} --keep-failure -- sh job",
+                trap.replace(' ', "")
+            );
+            let job = format!("trap '{trap}' {signal}; kill -{signal} $PPID; {WAIT} 2>/dev/null");
+            sh.write("job", job);
+            sh.exits(code, &line).await;
+            sh.write("job", "echo again");
+            let (code, stdout) = if code == 0 { (0, "") } else { retry };
+            assert_eq!(sh.exits(code, &line).await.stdout, stdout, "{line}");
+        }
     }
 }
 
 #[tokio::test]
-async fn expiry_pauses_job_unless_uncertain() {
+async fn expiry_pauses_job_only_with_retry() {
     let (f, _) = setup().await;
     let (proxy, sh) = proxied(&f);
     sh.write("job", "echo $$ > $CLAIMLOCK_KEY; exec sleep 60");
-    let running = sh.start("once a --lease 300ms --uncertain -- sh job", &[]);
-    let paused = sh.start("once b --lease 1s -- sh job", &[]);
+    let running = sh.start("once a --lease 300ms -- sh job", &[]);
+    let paused = sh.start("once b --retry --lease 1s -- sh job", &[]);
     let (a, b) = (sh.pid("a").await, sh.pid("b").await);
     proxy.set(Mode::Cut).await;
     let stat = |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
@@ -171,7 +182,7 @@ async fn resume_does_not_revive_a_nested_job() {
     let (_f, sh) = setup().await;
     write_job(&sh);
     let inner = format!("{FILE} lock job --lease 3s --kill-after 200ms -- sh job");
-    let process = sh.start(&format!("once outer --lease 1s -- {inner}"), &[]);
+    let process = sh.start(&format!("once outer --retry --lease 1s -- {inner}"), &[]);
     sh.pid("child").await;
     process.signal(Signal::SIGSTOP);
     assert_no_overlap(&sh, "lock job", &sh).await;

@@ -10,7 +10,7 @@ use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::shell::Shell;
 use crate::support::stores::wait_for_vote;
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
-use crate::support::{Fixture, Outcome, eventually};
+use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
 use claimlock_client::proto::{AcquireLockRequest, ListLocksRequest, LossReason, Released};
 
 fn long(resource: &str, name: &str) -> AcquireLockRequest {
@@ -81,6 +81,24 @@ async fn cli_explains_its_default_delay() {
     let output = shell.run("lock other --lease 10m -- true", &[]).await;
     let cause = "lease (10m) plus lock_delay (5s) must be at most 10m";
     assert!(output.stderr.contains(cause), "{output:?}");
+}
+
+#[tokio::test]
+async fn cli_fits_its_default_lease() {
+    let stores = Stores::start(Backend::Quorum).await;
+    let settings = super::settings(&stores, secs(10));
+    let f = Fixture::on(stores, settings).await;
+    let shell = Shell::new(f.service.grpc);
+    for (line, code) in [
+        ("lock a -- true", 0),
+        ("lock b --also c -- true", 0),
+        ("lead d -- true", 0),
+        ("lock e --lease 30s -- true", 2),
+        ("lock f --lock-delay 10s -- true", 2),
+        ("acquire g", 2),
+    ] {
+        shell.exits(code, line).await;
+    }
 }
 
 #[tokio::test]

@@ -78,14 +78,23 @@ impl StoredResult {
         }
     }
 
-    /// Prints the stored output and returns the stored exit code.
-    pub(super) fn replay(self) -> Result<ExitCode, Error> {
+    /// Prints the stored output and returns the stored exit code. Missing output must not pass for
+    /// empty output, so it is an error unless the caller wants none.
+    pub(super) fn replay(self, no_output: bool) -> Result<ExitCode, Error> {
         use std::io::Write as _;
         match self.printed {
             Some((stdout, stderr)) => {
                 output::write(&stdout)?;
                 // A failed write to standard error cannot be reported.
                 let _ = std::io::stderr().write_all(&stderr);
+            }
+            None if self.exit_code == 0 && !no_output => {
+                return Err(Error::Outcome {
+                    code: exit::RESPONSE_GONE,
+                    text: "already completed, but the output was not stored; pass --no-output if \
+                           only the exit code is needed"
+                        .to_owned(),
+                });
             }
             None => output::note("already completed; the output was not stored"),
         }

@@ -36,7 +36,7 @@ pub(super) struct ClaimBench {
     #[arg(long)]
     replay: bool,
 
-    /// Use the MARK_UNCERTAIN policy; without --complete, this leaves uncertain claims
+    /// Use the MARK_UNCERTAIN policy instead of TAKE_OVER; without --complete, this leaves uncertain claims
     #[arg(long)]
     uncertain: bool,
 
@@ -114,7 +114,7 @@ impl ClaimBench {
                     retention: Some(wire(self.retention)),
                     on_lease_over: match self.uncertain {
                         true => LeaseOverPolicy::MarkUncertain.into(),
-                        false => LeaseOverPolicy::Unspecified.into(),
+                        false => LeaseOverPolicy::TakeOver.into(),
                     },
                     ..Default::default()
                 },
