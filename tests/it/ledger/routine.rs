@@ -42,13 +42,14 @@ async fn schedule(steps: &[Step], refuses: bool) {
     let (mut redis, mut pg) = (RedisServer::durable().await, Postgres::start().await);
     let (mut server, mut url) = (None::<Program>, pg.url("postgres"));
     let patient = ["--store-timeout=4s", "--ledger-timeout=20s"];
-    let (mut has_ledger, mut is_broken) = (false, false);
+    let (mut has_ledger, mut keeps_marker, mut is_broken) = (false, false, false);
     for (number, &step) in steps.iter().enumerate() {
         if let (Deploy(_) | Stop, Some(server)) = (step, &mut server) {
             server.terminate().await;
         }
         match step {
             Deploy(flags) => {
+                keeps_marker = flags.is_empty();
                 let flags = [flags, &patient, &["--ledger-url", &url]].concat();
                 server = Some(Program::ready(&redis.url(), &flags).await);
                 has_ledger = true;
@@ -72,7 +73,13 @@ async fn schedule(steps: &[Step], refuses: bool) {
             client.assert_replay("0").await;
             if has_ledger {
                 let settled = "SELECT FROM claimlock.timeline WHERE failover IS NULL AND cache_marker IS NOT NULL";
-                wait_for_row(&pg.connect("postgres").await, settled).await;
+                // A switchover is routine only once the ledger knows the current Redis process.
+                let info = redis.list("INFO server").await.concat();
+                let run_id = &info.split_once("run_id:").unwrap().1[..40];
+                let is_current =
+                    format!("substr(sha256('{run_id}'), 1, 4) = substr(int8send(cache_marker), 5)");
+                let query = format!("{settled} AND ({is_current} OR NOT {keeps_marker})");
+                wait_for_row(&pg.connect("postgres").await, &query).await;
             }
         }
     }

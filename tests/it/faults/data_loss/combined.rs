@@ -238,12 +238,12 @@ async fn both_stores_fail(cache: Cache, waits: bool, expected: &[&str]) {
     if cache == Cache::MissesLastWriteUnnoticed {
         assert_refuses(&server, "paid").await;
         redis.resume_process();
-        server.wait_for_log("failover is settled").await;
     }
     if expected == ["ledger"] {
         assert_refuses(&server, "paid").await;
     }
-    wait_for_marker(&pg, &redis, "incarnation").await;
+    // The timeline's row also looks settled before the server has noticed the failover.
+    server.wait_for_log("failover is settled").await;
     assert_eq!(listed(&server, "store").await, expected);
     let client = server.coordination().await;
     client.assert_replay("replicated").await;
