@@ -2,7 +2,7 @@
 -- may be granted the key.
 --   KEYS[1] record, KEYS[2] response
 --   ARGV[4] token    ARGV[5] nonce of the call    ARGV[6] fingerprint     ARGV[7] operation
---   ARGV[8] holder   ARGV[9] lease, ms            ARGV[10] retention, ms  ARGV[11] policy (1 TAKE_OVER, 2 MARK_UNCERTAIN)
+--   ARGV[8] holder   ARGV[9] lease, ms            ARGV[10] retention, ms  ARGV[11] policy (0 unset, 1 TAKE_OVER, 2 MARK_UNCERTAIN)
 --   ARGV[12] the server's largest retention, ms   ARGV[13] origin
 --   ARGV[14] the service in which the call waits for a claim in flight to end, which is told then; '' where it does not wait
 --   ARGV[15...] what else the fingerprint may be stored as
@@ -40,7 +40,7 @@ local function granted(last)
   local r = blank()
   r[STATE], r[TOKEN], r[NONCE], r[HOLDER], r[ORIGIN] = IN_FLIGHT, token, nonce, holder, origin
   r[FINGERPRINT], r[OPERATION] = fingerprint, operation
-  r[ATTEMPT], r[POLICY], r[RETENTION], r[LEASE] = 1, policy, retention, lease
+  r[ATTEMPT], r[POLICY], r[RETENTION], r[LEASE] = 1, policy == UNSET and MARK_UNCERTAIN or policy, retention, lease
   r[FENCE], r[CLAIMED_AT] = mint(last), now
   r[LAST_FENCE] = r[FENCE]
   return r

@@ -1,7 +1,7 @@
 -- Looks whether Redis can answer a Claim where a ledger decides: only what cannot have changed there since is final. One script,
 -- because a service is told of the end of just the claim that it is told to be in flight.
 --   KEYS[1] record, KEYS[2] response
---   ARGV[4] token    ARGV[5] policy (1 TAKE_OVER, 2 MARK_UNCERTAIN)
+--   ARGV[4] token    ARGV[5] policy (0 unset, 1 TAKE_OVER, 2 MARK_UNCERTAIN)
 --   ARGV[6] the service in which the call waits for a claim in flight to end, which is told then; '' where it does not wait
 --   ARGV[7] the ledger's epoch as far as the service knows it    ARGV[8] the ledger's ID
 --   ARGV[9...] fingerprint, and what else it may be stored as

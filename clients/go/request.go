@@ -71,7 +71,7 @@ func (r Request) message(tenant string) (*pb.ClaimRequest, error) {
 		Holder:      cmp.Or(r.Holder, defaultHolder),
 		Lease:       optionalDuration(r.Lease),
 		Retention:   optionalDuration(r.Retention),
-		OnLeaseOver: pb.LeaseOverPolicy(r.OnLeaseOver),
+		OnLeaseOver: pb.LeaseOverPolicy(cmp.Or(r.OnLeaseOver, TakeOver)),
 	}
 	switch {
 	case r.ResponseRetention < 0: // The server would reject it only after the work.

@@ -13,6 +13,7 @@ if packed then
 end
 
 lease, retention, policy = lease * 1000, retention * 1000, tonumber(policy)
+if policy == UNSET then policy = MARK_UNCERTAIN end
 local fence, lease_end = math.max(now, highest_seen + 1), now + lease
 local expires_at = lease_end + (policy == MARK_UNCERTAIN and math.max(retention, max_retention * 1000) or retention)
 local r = blank()

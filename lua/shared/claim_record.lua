@@ -25,8 +25,8 @@ local CACHED_UNTIL = 41              -- when Redis drops a cached ledger row, un
 
 -- NONE only remembers tokens. GIVEN_UP was abandoned with effect UNKNOWN, ABANDONED with effect NONE.
 local NONE, IN_FLIGHT, COMPLETED, GIVEN_UP, ABANDONED = 0, 1, 2, 3, 4
--- A stricter policy has a greater number.
-local MARK_UNCERTAIN = 2
+-- A stricter policy has a greater number. UNSET is never stored: a new claim gets MARK_UNCERTAIN instead.
+local UNSET, MARK_UNCERTAIN = 0, 2
 local NO_RESPONSE, INLINE, APART = 0, 1, 2
 -- A larger response has its own key, so that reading the record stays cheap.
 local LARGEST_INLINE = 4096

@@ -8,8 +8,7 @@ use super::{CallTime, Coordinator, GrantName, LedgerHolder};
 use claimlock_common::trace;
 use claimlock_common::trace::Holder;
 use claimlock_domain::claim::{
-    Abandon, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome, LeaseOverPolicy,
-    RenewClaim,
+    Abandon, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome, RenewClaim,
 };
 use claimlock_domain::failure::{Cause, Failure, Tier};
 use claimlock_domain::lease::{LossReason, RenewOutcome};
@@ -49,7 +48,7 @@ impl Coordinator {
     ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
         let nonce = Nonce::new();
         let mut blocks_for = Duration::from_millis(claim.lease.millis().get());
-        if self.claims.tiers().is_some() && claim.on_lease_over == LeaseOverPolicy::MarkUncertain {
+        if self.claims.tiers().is_some() && claim.marks_uncertain() {
             blocks_for += Duration::from_millis(claim.retention.millis().get());
         }
         let undo = Undo {
@@ -78,12 +77,18 @@ impl Coordinator {
         };
         let name = grant_name(&claim.id, &claim.token);
         let call = self.holders.requester(name).scope(task.run());
-        let result = self
+        let mut result = self
             .cleanups
             .run_with_rollback(undo, call, |outcome| {
                 matches!(outcome, ClaimOutcome::Claimed(claimed) if !claimed.already_held)
             })
             .await;
+        // Clients compare it with their own, to tell another body from another URL.
+        if let Ok((ClaimOutcome::Mismatch { operation }, _)) = &mut result
+            && self.claims.encryptor().is_operation_of(&claim, operation)
+        {
+            claim.operation.as_str().clone_into(operation);
+        }
         report.end(result.as_ref().map(|(outcome, _)| outcome));
         if let Ok((ClaimOutcome::Claimed(claimed), _)) = &result {
             self.holders.insert(name);

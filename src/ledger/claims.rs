@@ -8,7 +8,7 @@ use super::statement::{Parameter, Statement, StatementKind};
 use claimlock_common::trace;
 use claimlock_domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimOutcome, Claimed, Complete,
-    CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Uncertain,
+    CompleteOutcome, InFlight, RenewClaim, Replay, Uncertain,
 };
 use claimlock_domain::duration::{Millis, Retention, Timestamp};
 use claimlock_domain::encryption::Part;
@@ -114,16 +114,17 @@ impl Ledger {
         deadline: Instant,
     ) -> Result<Reply, QueryError> {
         let fingerprints = self.encryptor().fingerprints(&claim.id, &claim.fingerprint);
+        let operation = self.encryptor().stored_operation(claim);
         let origin = mark_origin(trace::current_origin().as_bytes());
         let parameters: [Parameter<'_>; 10] = [
             (&claim.token.as_str(), Type::TEXT),
             (&nonce.as_bytes(), Type::BYTEA),
             (&fingerprints, Type::BYTEA_ARRAY),
-            (&to_text(claim.operation.as_str()), Type::TEXT),
+            (&to_text(&operation), Type::TEXT),
             (&to_text(claim.holder.as_str()), Type::TEXT),
             (&millis(claim.lease.millis()), Type::INT8),
             (&millis(claim.retention.millis()), Type::INT8),
-            (&policy_number(claim.on_lease_over), Type::INT2),
+            (&i16::from(claim.policy_number()), Type::INT2),
             (&self.max_retention(&claim.id), Type::INT8),
             (&origin, Type::BYTEA),
         ];
@@ -580,11 +581,4 @@ pub(super) fn in_flight(reply: &Reply) -> InFlight {
 /// Saturates, which is safe because `i64::MAX` exceeds every retention.
 pub(super) fn millis(millis: Millis) -> i64 {
     i64::try_from(millis.get()).unwrap_or(i64::MAX)
-}
-
-pub(super) fn policy_number(policy: LeaseOverPolicy) -> i16 {
-    match policy {
-        LeaseOverPolicy::TakeOver => 1,
-        LeaseOverPolicy::MarkUncertain => 2,
-    }
 }

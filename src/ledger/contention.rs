@@ -1,6 +1,6 @@
 //! Row lock contention: retries with backoff, and the outcome of a claim while its row is locked.
 
-use super::claims::{CLAIM, MAX_RETRY_AFTER, in_flight, policy_number};
+use super::claims::{CLAIM, MAX_RETRY_AFTER, in_flight};
 use super::error::{QueryError, into_failure};
 use super::key_mutex::{KeyGuard, WaitOutcome};
 use super::row::{Reply, internal_error, wait};
@@ -226,7 +226,6 @@ fn is_conclusive(claim: &Claim, outcome: &ClaimOutcome, record: &Record) -> bool
 /// Whether the requested policy is stricter than the stored one or the one a rollback would
 /// restore.
 fn is_stricter(claim: &Claim, record: &Record) -> bool {
-    let policy = i64::from(policy_number(claim.on_lease_over));
-    policy > record.policy
-        || (claim.on_lease_over == LeaseOverPolicy::MarkUncertain && record.before_is_laxer)
+    i64::from(claim.policy_number()) > record.policy
+        || (claim.on_lease_over == Some(LeaseOverPolicy::MarkUncertain) && record.before_is_laxer)
 }

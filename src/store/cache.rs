@@ -1,7 +1,7 @@
 //! Redis as a cache in front of the ledger, and export of claims that the ledger lacks.
 
 use super::arguments::Arguments;
-use super::claims::{in_flight, policy_number, replay};
+use super::claims::{in_flight, replay};
 use super::commands::{query_all, within};
 use super::leases::StreamRequest;
 use super::reply::{Fields, internal_error};
@@ -69,7 +69,7 @@ impl Store {
         let mut reply = self
             .run(&scripts::PEEK_CLAIM, &keys, deadline, |call| {
                 call.arg(claim.token.as_str())
-                    .arg(policy_number(claim.on_lease_over))
+                    .arg(claim.policy_number())
                     .arg(self.subscriber(notify_on_end))
                     .arg(epoch)
                     .arg(ledger.unwrap_or(UNKNOWN_LEDGER));

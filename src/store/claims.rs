@@ -36,23 +36,24 @@ impl Store {
         notify_on_end: bool,
         deadline: Instant,
     ) -> Result<ClaimOutcome, Failure> {
-        let is_indexed = claim.on_lease_over == LeaseOverPolicy::MarkUncertain;
+        let is_indexed = claim.marks_uncertain();
         let _addition = is_indexed.then(|| self.activity.additions.on_drop());
         if is_indexed {
             self.announce(deadline).await;
         }
         let fingerprints = self.encryptor.fingerprints(&claim.id, &claim.fingerprint);
+        let operation = self.encryptor.stored_operation(claim);
         let keys = keys::claim(&claim.id);
         let run = || {
             self.run(&scripts::CLAIM, &keys, deadline, |call| {
                 call.arg(claim.token.as_str())
                     .arg(nonce.as_bytes())
                     .arg(fingerprints[0].as_slice())
-                    .arg(claim.operation.as_str())
+                    .arg(&*operation)
                     .arg(claim.holder.as_str())
                     .number(claim.lease.millis().get())
                     .number(claim.retention.millis().get())
-                    .number(policy_number(claim.on_lease_over))
+                    .number(claim.policy_number())
                     .number(self.max_retention(&claim.id))
                     .arg(mark_origin(trace::current_origin().as_bytes()))
                     .arg(self.subscriber(notify_on_end))
@@ -481,13 +482,6 @@ impl Envelope {
                 .arg(*body_bytes),
             None => call.arg(0).arg("").arg(0).arg(0),
         };
-    }
-}
-
-pub(super) fn policy_number(policy: LeaseOverPolicy) -> u8 {
-    match policy {
-        LeaseOverPolicy::TakeOver => 1,
-        LeaseOverPolicy::MarkUncertain => 2,
     }
 }
 

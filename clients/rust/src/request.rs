@@ -25,12 +25,18 @@ pub enum Effect {
 }
 
 /// An idempotent request.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 #[must_use]
 pub struct Request {
     pub(crate) message: proto::ClaimRequest,
     pub(crate) wait: Duration,
     pub(crate) end_on_close: bool,
+}
+
+impl Default for Request {
+    fn default() -> Self {
+        Self::new("")
+    }
 }
 
 impl Request {
@@ -39,6 +45,7 @@ impl Request {
         Self {
             message: proto::ClaimRequest {
                 key: key.into(),
+                on_lease_over: proto::LeaseOverPolicy::TakeOver.into(),
                 ..Default::default()
             },
             wait: Duration::ZERO,

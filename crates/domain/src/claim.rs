@@ -37,13 +37,28 @@ pub struct Claim {
     pub lease: ClaimLease,
     /// How long the key is retained.
     pub retention: Retention,
-    /// What happens if the lease expires.
-    pub on_lease_over: LeaseOverPolicy,
+    /// What happens if the lease expires. `None` gives a new claim `MarkUncertain`, and leaves a
+    /// stored policy as it is.
+    pub on_lease_over: Option<LeaseOverPolicy>,
     /// Maximum time to wait for an in-flight claim to end.
     pub wait: ClaimWait,
 }
 
 impl Claim {
+    /// Whether a new claim gets the policy `MarkUncertain`.
+    pub fn marks_uncertain(&self) -> bool {
+        self.on_lease_over != Some(LeaseOverPolicy::TakeOver)
+    }
+
+    /// The policy as the scripts and SQL functions take it. A stricter one has a greater number.
+    pub fn policy_number(&self) -> u8 {
+        match self.on_lease_over {
+            None => 0,
+            Some(LeaseOverPolicy::TakeOver) => 1,
+            Some(LeaseOverPolicy::MarkUncertain) => 2,
+        }
+    }
+
     /// The claim to retry with after a mismatch, if version 0.1.0 wrote the record with this
     /// `origin` and fingerprints this request differently.
     pub fn for_legacy_record(&self, origin: &[u8]) -> Option<Box<Self>> {

@@ -16,6 +16,7 @@
 //! It is longer than any unkeyed hash.
 
 mod keys;
+mod operation;
 
 use super::compression::{compress, decompress};
 use super::failure::{Cause, Failure};

@@ -2,6 +2,11 @@
 
 use super::digest::PartHasher;
 use super::failure::InvalidValue;
+use sha2::{Digest as _, Sha256};
+use std::borrow::Cow;
+
+/// The hash of an operation's query is truncated to this length.
+const QUERY_HASH_BYTES: usize = 16;
 
 fn printable_ascii(text: &str, min: usize, field: &str) -> Result<(), InvalidValue> {
     let fits = (min..=255).contains(&text.len());
@@ -111,6 +116,26 @@ impl Operation {
     /// The empty operation, used if a request omits it.
     pub fn unnamed() -> Self {
         Self(String::new())
+    }
+
+    /// An operation as a server without encryption stores it.
+    pub fn with_hashed_query(operation: &str) -> Cow<'_, str> {
+        Self::replace_query(operation, "sha256", || Sha256::digest(operation))
+    }
+
+    /// Replaces the text after the first `?`, if there is any.
+    pub(crate) fn replace_query<'a, H: AsRef<[u8]>>(
+        operation: &'a str,
+        algorithm: &str,
+        hash: impl FnOnce() -> H,
+    ) -> Cow<'a, str> {
+        match operation.split_once('?') {
+            None | Some((_, "")) => operation.into(),
+            Some((path, _)) => {
+                let hash = hex::encode(&hash().as_ref()[..QUERY_HASH_BYTES]);
+                format!("{path}?{algorithm}:{hash}").into()
+            }
+        }
     }
 }
 

@@ -165,7 +165,7 @@ async fn exercise_claims(
             holder: Holder::parse(TENANT.to_owned()).expect("valid holder"),
             lease: ClaimLease::parse(LEASE).expect("valid duration"),
             retention: Retention::largest(Millis::rounded_up(SECOND)),
-            on_lease_over: LeaseOverPolicy::TakeOver,
+            on_lease_over: Some(LeaseOverPolicy::TakeOver),
             wait: ClaimWait::parse(Duration::ZERO).expect("valid duration"),
         };
         let claimed = store.claim(&claim, &Nonce::new(), false, deadline()).await;

@@ -10,7 +10,7 @@ BEGIN
   CREATE TEMP TABLE requests AS SELECT n, now + pick(-1, 0, 9, 9, 9) AS late, pick(0, now + n) AS highest, pick('t', 't', 'u') AS t,
     pick('', '', 's') AS s, (round / 2 + pick(0, 1, 2, 3))::text AS k, pick('a', 'a', 'a', 'b') AS token,
     int4send(round * 100 + n) AS bytes, pick('{x}', '{x}', '{y,x}', '{y}')::bytea[] AS hashes, pick(500, 9000) AS lease,
-    pick(1000, 86400000) AS retention, pick(1, 2)::smallint AS policy, pick(true, true, false) AS has, pick(true, false) AS sealed,
+    pick(1000, 86400000) AS retention, pick(0, 1, 1, 2)::smallint AS policy, pick(true, true, false) AS has, pick(true, false) AS sealed,
     (ARRAY['h', n::text])[: n % 3] AS names, (ARRAY[n::text, ''])[: n % 3]::bytea[] AS vals, pick(NULL, 700, 99000000) AS kept,
     pick(NULL, 300, 90000000) AS response_kept, pick(NULL, NULL, now + 1) AS receipt
   FROM generate_series(1, 32) n, claimlock.us(now()) now;

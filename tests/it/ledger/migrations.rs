@@ -39,7 +39,8 @@ async fn concurrent_instances_migrate_once() {
                 "V11__recovery",
                 "V12__complete_response",
                 "V13__data_losses",
-                "V14__timeline"
+                "V14__timeline",
+                "V15__unset_policy"
             ]
         );
         // The migration lock was released.

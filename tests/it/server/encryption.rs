@@ -106,6 +106,39 @@ fn assert_canaries(directory: &Path, expected: bool) {
     }
 }
 
+#[behaviour(claims)]
+async fn query_is_compared_but_not_stored(backend: Backend) {
+    const SENT: &str = "POST /orders?api_key=querymark";
+    let request = |key, operation: &str, body| ClaimRequest {
+        operation: operation.to_owned(),
+        ..claim_with_body(key, "a", body)
+    };
+    let mut f = start(backend, &[]).await;
+    let mut forms = Vec::new();
+    for (key, keys, start) in [
+        ("plain", &[][..], "POST /orders?sha256:"),
+        ("old", &[OLD], "POST /orders?hmac:"),
+        ("new", &[NEW, OLD], "POST /orders?hmac:"),
+    ] {
+        f = restart(f, keys).await;
+        f.retry(request(key, SENT, b"1")).await.claimed();
+        let stored = f.get_claim(key).await.unwrap().operation;
+        assert!(stored.starts_with(start), "{stored}");
+        assert!(!stored.contains("querymark"), "{stored}");
+        assert!(forms.iter().all(|(_, other)| *other != stored));
+        forms.push((key, stored));
+    }
+    for (key, stored) in forms {
+        f.call(request(key, SENT, b"1")).await.claimed();
+        for (operation, body, shown) in [(SENT, b"2", SENT), ("POST /orders?a", b"1", &stored)] {
+            let operation_shown = Outcome::Mismatch {
+                operation: shown.to_owned(),
+            };
+            assert_eq!(f.call(request(key, operation, body)).await, operation_shown);
+        }
+    }
+}
+
 #[behaviour(claims, single_node)]
 async fn no_plaintext_on_disk(backend: Backend) {
     let postgres = match backend {

@@ -421,10 +421,10 @@ async fn migrate(url: &str) {
     schema.migrate().await.unwrap();
 }
 
-/// Makes a ledger as it was before its last migration.
+/// Makes a ledger that lacks migration V14 and those after it.
 pub const UNDO_V14: &str = "DROP FUNCTION claimlock.check_timeline;
     DROP TABLE claimlock.timeline;
-    DELETE FROM claimlock.schema_additions WHERE version = 14";
+    DELETE FROM claimlock.schema_additions WHERE version >= 14";
 
 /// Creates a role with the grants that docs/ledger.md lists.
 pub async fn create_worker(sql: &Client, name: &str) {

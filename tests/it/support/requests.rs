@@ -28,6 +28,7 @@ pub fn claim(key: &str, name: &str) -> ClaimRequest {
         claim_token: token(name),
         holder: format!("holder {name}"),
         operation: "POST /v1/charges".to_owned(),
+        on_lease_over: claimlock_client::proto::LeaseOverPolicy::TakeOver.into(),
         ..ClaimRequest::default()
     }
 }

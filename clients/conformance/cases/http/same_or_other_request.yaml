@@ -24,7 +24,7 @@
 - case: query is compared verbatim
   steps:
     - send: { to: "/orders?a=1&b=%20", as: first, expect: { fresh: 201 } }
-    - check: { claim: { operation: "POST /orders?a=1&b=%20" } }
+    - check: { claim: { operation: "POST /orders?sha256:9191f4930051f043f447034618321467" } }
     - send: { to: "/orders?b=%20&a=1", expect: { problem: mismatch } }
     - send: { to: "/orders?a=1&b=+", expect: { problem: mismatch } }
 

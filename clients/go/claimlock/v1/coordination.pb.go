@@ -27,7 +27,7 @@ const (
 type LeaseOverPolicy int32
 
 const (
-	// Same as TAKE_OVER.
+	// MARK_UNCERTAIN for a new claim. A claim that already has a policy keeps it.
 	LeaseOverPolicy_LEASE_OVER_POLICY_UNSPECIFIED LeaseOverPolicy = 0
 	// The next caller is granted the claim, with taken_over set and the last checkpoint.
 	LeaseOverPolicy_LEASE_OVER_POLICY_TAKE_OVER LeaseOverPolicy = 1
@@ -260,7 +260,8 @@ type ClaimRequest struct {
 	// The idempotency key as sent by the end client: 1 to 255 printable ASCII characters.
 	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// The operation, such as "POST /v1/charges"; at most 255 bytes of UTF-8. It is part of the
-	// fingerprint, so reusing the key with a different operation is a mismatch.
+	// fingerprint, so reusing the key with a different operation is a mismatch. The text after the
+	// first "?" is compared too, but is stored and displayed only as a hash.
 	Operation string `protobuf:"bytes,4,opt,name=operation,proto3" json:"operation,omitempty"`
 	// The request content, used to detect reuse of a key with a different request. If unset, only the
 	// operation is compared.
@@ -285,7 +286,7 @@ type ClaimRequest struct {
 	// most 60 s. Shortened if necessary to respond before the RPC deadline.
 	Wait *durationpb.Duration `protobuf:"bytes,12,opt,name=wait,proto3" json:"wait,omitempty"`
 	// What happens if the lease expires before the claim is completed. If requests for the same key
-	// disagree, the stricter policy (MARK_UNCERTAIN) applies.
+	// name different policies, the stricter one (MARK_UNCERTAIN) applies.
 	OnLeaseOver   LeaseOverPolicy `protobuf:"varint,13,opt,name=on_lease_over,json=onLeaseOver,proto3,enum=claimlock.v1.LeaseOverPolicy" json:"on_lease_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -880,7 +881,8 @@ func (x *Replay) GetAttempt() int64 {
 
 type Mismatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The operation that the key was first used with.
+	// The operation that the key was first used with. Its query is a hash, unless the operation
+	// equals that of this request.
 	Operation     string `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -52,8 +52,7 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
     lease: toWire(request.lease, "lease"),
     retention: toWire(request.retention, "retention"),
     wait: undefined,
-    onLeaseOver:
-      request.onLeaseOver == null ? LeaseOverPolicy.UNSPECIFIED : POLICIES[leaseOverPolicy(request.onLeaseOver)],
+    onLeaseOver: POLICIES[leaseOverPolicy(request.onLeaseOver ?? "takeOver")],
   };
 }
 

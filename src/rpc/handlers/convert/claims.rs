@@ -98,11 +98,12 @@ fn retention(
     optional(field, |duration| Retention::parse(duration, largest))
 }
 
-fn policy(number: i32) -> Result<LeaseOverPolicy, InvalidValue> {
+fn policy(number: i32) -> Result<Option<LeaseOverPolicy>, InvalidValue> {
     use proto::LeaseOverPolicy as Policy;
     Ok(match parse_enum(number, "on_lease_over")? {
-        Policy::Unspecified | Policy::TakeOver => LeaseOverPolicy::TakeOver,
-        Policy::MarkUncertain => LeaseOverPolicy::MarkUncertain,
+        Policy::Unspecified => None,
+        Policy::TakeOver => Some(LeaseOverPolicy::TakeOver),
+        Policy::MarkUncertain => Some(LeaseOverPolicy::MarkUncertain),
     })
 }
 

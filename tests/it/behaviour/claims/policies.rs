@@ -7,6 +7,41 @@ async fn policy(f: &Fixture, key: &str) -> LeaseOverPolicy {
     f.get_claim(key).await.unwrap().on_lease_over()
 }
 
+fn unset(key: &str, name: &str) -> ClaimRequest {
+    ClaimRequest {
+        on_lease_over: LeaseOverPolicy::Unspecified.into(),
+        ..claim(key, name)
+    }
+}
+
+#[behaviour(claims)]
+async fn unset_marks_a_new_claim_uncertain(f: &mut Fixture) {
+    grant(f, claim("expired", "old")).await;
+    f.advance(LEASE + RETENTION);
+    for key in ["new", "expired"] {
+        check(f, unset(key, "a"), FIRST).await;
+        assert_eq!(policy(f, key).await, MarkUncertain);
+        check(f, abandon(key, "a", AbandonEffect::Unspecified), ABANDONED).await;
+        check(f, unset(key, "b"), FIRST.attempt(2)).await;
+        f.advance(LEASE + RETENTION);
+        for request in [unset(key, "c"), claim(key, "c")] {
+            check(f, request, uncertain(2, "b", b"")).await;
+        }
+    }
+}
+
+#[behaviour(claims)]
+async fn unset_keeps_a_stored_policy(f: &mut Fixture) {
+    grant(f, claim("k", "a")).await;
+    check(f, unset("k", "a"), FIRST.held()).await;
+    check(f, unset("k", "b"), in_flight(1, "a", LEASE)).await;
+    f.advance(LEASE);
+    check(f, unset("k", "b"), TAKEOVER).await;
+    check(f, abandon("k", "b", NONE), ABANDONED).await;
+    check(f, unset("k", "c"), TAKEOVER.attempt(3)).await;
+    assert_eq!(policy(f, "k").await, TakeOver);
+}
+
 #[behaviour(claims)]
 async fn any_claim_can_tighten(f: &mut Fixture) {
     for (state, name) in [

@@ -195,6 +195,13 @@ async fn search_agrees_with_the_cli(f: &mut Fixture) {
         ("operation", "route", "POST /orders/*/pay", &["a", "ab"][..]),
         ("operation", "route", "/orders/{id}/pay ", &["a", "ab", zoe]),
         ("operation", "route", "/orders/*/pay?next=/2", &["ab"]),
+        ("operation", "route", "/orders/*/pay?next=/3", &[]),
+        (
+            "operation",
+            "operation",
+            "POST /orders/8/pay?next=/2",
+            &["ab"],
+        ),
         ("operation", "route", "post /orders/7/pay", &["a"]),
         ("operation", "route", "PUT /orders/*/pay", &[]),
         ("scope", "user", "-", &["a"]),
@@ -218,6 +225,7 @@ async fn search_agrees_with_the_cli(f: &mut Fixture) {
     }
     for (code, line, hint) in [
         (0, "ls --operation /orders/*/pay", "2 claims"),
+        (0, "ls --operation /orders/8/pay", "1 claims"),
         (0, "reconcile --operation /orders/*/pay -- false", "--route"),
         (0, "reconcile --scope - -- false", "--user"),
         (66, "get ab --tenant other", zoe),

@@ -43,7 +43,7 @@ type Table = &'static [(&'static str, u32, &'static str)];
 
 #[rustfmt::skip]
 const CLAIM_CALLS: Table = &[
-    ("claim", 10, "n|m,print|other,op,holder,50|500|3000,4000|1|100|900000,1|2,9000,origin,|here|there"),
+    ("claim", 10, "n|m,print|other,op,holder,50|500|3000,4000|1|100|900000,0|1|1|2,9000,origin,|here|there"),
     ("complete", 6, "digest|other,1|0,body|LARGE,200,4,|100|900000,|50|900000,0|1,9000000000000000,NOW,1,4000,print"),
     ("renew_claim", 2, "|2000,0|1,checkpoint,0|1|2,9000,|here.1,NOW"),
     ("abandon", 1, "NONE|UNKNOWN,0|1,reason,9000"),

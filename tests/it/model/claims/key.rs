@@ -114,8 +114,9 @@ impl Key {
             self.spend_expired_holder(token);
             return self.grant(new, grant, false);
         };
+        let tightens = request.on_lease_over() == proto::LeaseOverPolicy::MarkUncertain;
         if old.state != State::Abandoned {
-            old.strict |= new.strict;
+            old.strict |= tightens;
         }
         let mut old = old.clone();
         match (old.state, old.token.as_deref() == Some(token)) {
@@ -153,7 +154,7 @@ impl Key {
         }
         if new.taken_over {
             new.retention = new.retention.max(old.retention);
-            new.strict |= old.strict;
+            new.strict = old.strict || tightens;
         }
         (new.attempt, new.checkpoint) = (old.attempt + 1, old.checkpoint);
         self.grant(new, grant, false)

@@ -64,7 +64,7 @@ impl Record {
             holder: request.holder.clone(),
             fingerprint: Some(fingerprint(request)),
             operation: request.operation.clone(),
-            strict: request.on_lease_over() == LeaseOverPolicy::MarkUncertain,
+            strict: request.on_lease_over() != LeaseOverPolicy::TakeOver,
             lease,
             lease_end: now + lease,
             retention: ticks(request.retention),

@@ -66,8 +66,10 @@ impl Filter {
                 && self.max_age.is_none_or(|max| age_of(claim) <= max)
         });
         let similar = claims.len();
-        let is = |wanted: &Option<String>, value: &str| wanted.iter().all(|w| w == value);
-        claims.retain(|c| is(&self.operation, &c.info.operation) && is(&self.scope, &c.info.scope));
+        claims.retain(|Claim { info, .. }| {
+            (self.operation.iter()).all(|typed| search::is_operation(typed, &info.operation))
+                && self.scope.iter().all(|typed| *typed == info.scope)
+        });
         similar - claims.len()
     }
 }

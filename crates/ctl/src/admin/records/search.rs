@@ -5,7 +5,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::claim::Claim;
 use crate::terminal::humanize::text;
-use claimlock_domain::name::IdempotencyKey;
+use claimlock_domain::name::{IdempotencyKey, Operation};
 
 /// The operation, with `*` for the IDs in a path and no query, so that one route is one group.
 pub(crate) fn route(claim: &Claim) -> String {
@@ -27,11 +27,17 @@ fn is_id(segment: &str) -> bool {
     segment.contains(|c: char| c.is_ascii_digit()) && !is_version
 }
 
+/// Whether `typed` is exactly the operation, as it was sent or as it is stored. A query that was
+/// hashed with an encryption key matches only as it is stored.
+pub(crate) fn is_operation(typed: &str, stored: &str) -> bool {
+    typed == stored || Operation::with_hashed_query(typed) == stored
+}
+
 /// Whether `typed` is the operation or its [`route`]. The method and the query are optional. A
 /// router's placeholder, such as `{id}`, matches any segment.
 pub(crate) fn is_route(typed: &str, operation: &str) -> bool {
     let shown = text(operation);
-    if typed == operation || typed.trim() == shown {
+    if is_operation(typed, operation) || typed.trim() == shown {
         return true;
     }
     let Some((method, path)) = typed.trim().split_once('/') else {
@@ -45,9 +51,10 @@ pub(crate) fn is_route(typed: &str, operation: &str) -> bool {
     let fits = |(typed, own): (&str, &str)| {
         typed == own || (typed == "*" && is_id(own)) || typed.starts_with([':', '{', '<', '['])
     };
-    let ((path, query), (own_path, own_query)) = (split_query(path), split_query(own_path));
+    let ((path, query), own_path) = (split_query(path), split_query(own_path).0);
+    let with_query = format!("{own_method}/{own_path}?{query}");
     (method.is_empty() || method.trim().eq_ignore_ascii_case(own_method.trim()))
-        && (query.is_empty() || query == own_query)
+        && (query.is_empty() || is_operation(&with_query, &shown))
         && path.split('/').count() == own_path.split('/').count()
         && path.split('/').zip(own_path.split('/')).all(fits)
 }

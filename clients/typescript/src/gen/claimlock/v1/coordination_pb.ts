@@ -43,7 +43,8 @@ export type ClaimRequest = Message<"claimlock.v1.ClaimRequest"> & {
 
   /**
    * The operation, such as "POST /v1/charges"; at most 255 bytes of UTF-8. It is part of the
-   * fingerprint, so reusing the key with a different operation is a mismatch.
+   * fingerprint, so reusing the key with a different operation is a mismatch. The text after the
+   * first "?" is compared too, but is stored and displayed only as a hash.
    *
    * @generated from field: string operation = 4;
    */
@@ -122,7 +123,7 @@ export type ClaimRequest = Message<"claimlock.v1.ClaimRequest"> & {
 
   /**
    * What happens if the lease expires before the claim is completed. If requests for the same key
-   * disagree, the stricter policy (MARK_UNCERTAIN) applies.
+   * name different policies, the stricter one (MARK_UNCERTAIN) applies.
    *
    * @generated from field: claimlock.v1.LeaseOverPolicy on_lease_over = 13;
    */
@@ -363,7 +364,8 @@ export const ReplaySchema: GenMessage<Replay> = /*@__PURE__*/
  */
 export type Mismatch = Message<"claimlock.v1.Mismatch"> & {
   /**
-   * The operation that the key was first used with.
+   * The operation that the key was first used with. Its query is a hash, unless the operation
+   * equals that of this request.
    *
    * @generated from field: string operation = 1;
    */
@@ -1778,7 +1780,7 @@ export const WatchLockResponseSchema: GenMessage<WatchLockResponse> = /*@__PURE_
  */
 export enum LeaseOverPolicy {
   /**
-   * Same as TAKE_OVER.
+   * MARK_UNCERTAIN for a new claim. A claim that already has a policy keeps it.
    *
    * @generated from enum value: LEASE_OVER_POLICY_UNSPECIFIED = 0;
    */

@@ -15,7 +15,8 @@ public final class ClaimOptions {
 
   /** Starts with a key of 1 to 255 printable ASCII characters. */
   public static ClaimOptions key(String key) {
-    return new ClaimOptions(ClaimRequest.newBuilder().setKey(key));
+    return new ClaimOptions(ClaimRequest.newBuilder().setKey(key))
+        .onLeaseOver(OnLeaseOver.TAKE_OVER);
   }
 
   /** The same options for another key. */
