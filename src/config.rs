@@ -249,8 +249,6 @@ impl AllSettingsArgs {
         let mut sources = Sources::new(&self.flags.0, &file.client);
         if server.settings.steps_databases.is_empty() {
             server.settings.steps_databases = steps::read(&mut sources)?;
-            let databases = server.settings.steps_databases.iter();
-            warnings.extend(databases.filter_map(StepsDatabase::warning));
         }
         let client = client::read(sources)?;
         let Config {

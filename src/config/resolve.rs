@@ -32,9 +32,6 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig,
     warnings.extend(ledger::warning(&settings.ledger));
     warnings.extend(ledger::refusal_warning(&settings));
     settings.refuse_claims_after_data_loss |= settings.refuse_claims_after_possible_data_loss;
-    let ledger_url = settings.ledger.url.as_ref();
-    warnings.extend(ledger_url.and_then(|url| url.ssl_warning("ledger-url")));
-    warnings.extend((settings.steps_databases.iter()).filter_map(|it| it.warning()));
     if settings.redis_url.is_some() {
         // In a file, the printed default would count as set, which `--strict` refuses.
         let mut shown = sources.effective.iter_mut();

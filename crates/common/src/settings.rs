@@ -11,6 +11,7 @@ pub mod setting;
 pub mod sources;
 pub mod steps;
 mod steps_args;
+mod tuning;
 pub mod values;
 
 use std::borrow::Cow;
@@ -27,6 +28,7 @@ pub use redaction::{HIDDEN, hide_passwords};
 pub use setting::variable;
 pub use steps::StepsDatabase;
 pub use steps_args::StepsArgs;
+pub use tuning::is_client_tuning;
 pub use values::{any_duration, any_size};
 
 /// The prefix of Claimlock's environment variables.

@@ -56,9 +56,6 @@ impl Migrate {
         if url.is_redacted() {
             return Err(serve::redacted_url_error("ledger-url", url));
         }
-        if let Some(warning) = url.ssl_warning("ledger-url") {
-            output::note(format_args!("warning: {warning}"));
-        }
         telemetry::start("claimlock", &loaded.settings.log, None)?;
         let migrated = app::migrate(&loaded.settings).await?;
         for notice in &migrated.notices {

@@ -4,17 +4,19 @@
 //! scheme means. So one that selects a database or TLS is never ignored. Errors never quote a value,
 //! which may be part of a password.
 
-/// Timeouts, pools, retries and names of the application's connections.
+use claimlock_common::settings::is_client_tuning;
+
+/// Settings of the application's connections, in addition to [`is_client_tuning`].
 #[rustfmt::skip]
 const APPLICATION_ONLY: &[&str] = &[
     // redis-py, and so Celery, Django and RQ
-    "socket_timeout", "socket_connect_timeout", "socket_keepalive", "retry_on_timeout", "health_check_interval", "max_connections", "decode_responses", "client_name", "encoding", "socket_read_size", "retry_on_error", "client_class", "visibility_timeout",
+    "decode_responses", "client_name", "encoding", "socket_read_size", "client_class",
     // go-redis
-    "dial_timeout", "read_timeout", "write_timeout", "pool_size", "pool_timeout", "pool_fifo", "min_idle_conns", "max_idle_conns", "max_active_conns", "conn_max_idle_time", "conn_max_lifetime", "max_retries", "min_retry_backoff", "max_retry_backoff", "idle_timeout", "max_conn_age",
+    "disable_identity", "identity_suffix", "max_redirects",
     // ioredis
-    "family", "connectTimeout", "commandTimeout", "connectionName", "keepAlive", "lazyConnect", "maxRetriesPerRequest", "enableReadyCheck", "enableOfflineQueue", "noDelay",
+    "family", "connectionName", "lazyConnect", "enableReadyCheck", "enableOfflineQueue", "noDelay", "enableAutoPipelining", "autoResubscribe", "autoResendUnfulfilledCommands", "disableClientInfo", "clientInfoTag",
     // Lettuce, Symfony and Predis
-    "timeout", "connect_timeout", "clientName", "libraryName", "libraryVersion", "persistent", "persistent_id", "lazy", "retry_interval", "tcp_keepalive", "read_write_timeout",
+    "clientName", "libraryName", "libraryVersion", "persistent", "persistent_id", "lazy",
 ];
 
 const USE_TLS: &str = "select TLS with the scheme instead: rediss:// has it, and redis:// does not";
@@ -39,7 +41,9 @@ pub(super) fn translate(url: &str, is_tls: bool) -> Result<String, String> {
             _ => None,
         };
         let equivalent = match name {
-            _ if is_plain && APPLICATION_ONLY.contains(&name) => continue,
+            _ if is_plain && (is_client_tuning(name) || APPLICATION_ONLY.contains(&name)) => {
+                continue;
+            }
             "ssl" if switch == Some(is_tls) => continue,
             // To ioredis, any value turns TLS on.
             "tls" if is_tls && switch == Some(true) => continue,
@@ -92,6 +96,9 @@ mod tests {
             ("rediss://h/1?ssl_cert_reqs=CERT_REQUIRED", Ok("rediss://h/1")),
             ("rediss://h?ssl=true&skip_verify=false&replica_acks=1", Ok("rediss://h?replica_acks=1")),
             ("redis://h?family=0&socket_timeout=0.5&ssl=False", Ok("redis://h")),
+            ("redis://h?socketTimeout=9&blockingTimeout=9&disconnectTimeout=9&maxLoadingRetryTime=9", Ok("redis://h")),
+            ("redis://h?conn_max_lifetime_jitter=1s&max_concurrent_dials=2&dialer_retries=1&read_buffer_size=9", Ok("redis://h")),
+            ("rediss://h?ssl_handshake_timeout=1", Err("unknown query parameter ssl_handshake_timeout;")),
             ("unix:/s?db=1&timeout=5s", Ok("unix:/s?db=1")),
             ("redis://h?", Ok("redis://h?")),
             ("rediss://h?ssl_cert_reqs=none", Err("ssl_cert_reqs; the server's certificate")),

@@ -125,6 +125,44 @@ async fn sslmode_and_certificates() {
     }
 }
 
+/// The address 0.0.0.0 is not a loopback address, but Linux connects it to this host.
+#[tokio::test]
+async fn another_host_is_verified_by_default() {
+    const ADVICE: &str = "verified by default";
+    let tls = TlsServer::start().await;
+    let plain = Database::create().await;
+    let at = |address, parameters| tls.url("tls_only", &format!("hostaddr={address}&{parameters}"));
+    let remote = |parameters| at("0.0.0.0", parameters);
+    let other_name = remote("sslrootcert=$OWN/ca.pem").replace("@127.0.0.1", "@db.test");
+    #[rustfmt::skip]
+    let cases = [
+        (remote(""), "", ADVICE),
+        (remote("ssl=true"), "", ADVICE),
+        (remote("ssl=true"), "PGSSLMODE=disable", ADVICE),
+        (remote(""), "PGREQUIRESSL=1", ADVICE),
+        (remote("sslrootcert=$OTHER/ca.pem"), "", ADVICE),
+        (other_name, "", ADVICE),
+        (format!("{}?hostaddr=0.0.0.0", plain.tcp_url()), "", ADVICE),
+        (remote("sslrootcert=$OWN/ca.pem"), "", ""),
+        (remote("ssl=true"), "PGSSLROOTCERT=ca.pem", ""),
+        (remote(""), "SSL_CERT_FILE=ca.pem", ""),
+        (remote("sslmode=require"), "", ""),
+        (remote("sslmode=require&ssl=true"), "", ""),
+        (remote(""), "PGSSLMODE=prefer", ""),
+        (at("127.0.0.1", "ssl=true"), "", ""),
+    ];
+    for (url, variable, error) in cases {
+        let mut command = claimlock(&tls.trusted);
+        command
+            .current_dir(&tls.trusted)
+            .envs(variable.split_once('='));
+        command.args(["migrate", "--ledger-timeout=20s", "--ledger-url", &url]);
+        let output = shell::run(command).await;
+        let is_right = (output.code == 0) == error.is_empty() && output.stderr.contains(error);
+        assert!(is_right, "{url} {variable}: {output:?}");
+    }
+}
+
 #[tokio::test]
 async fn server_without_tls() {
     let url = Database::create().await.tcp_url();

@@ -58,9 +58,10 @@ impl ConnectionString {
             .is_some_and(|value| value.eq_ignore_ascii_case(keyword))
     }
 
-    /// Whether a parameter is set. An empty value counts, so it can override a variable.
+    /// Whether a parameter is set. An empty value counts, so it can override a variable, and
+    /// `ssl=true` counts as an `sslmode`.
     pub fn contains(&self, name: &str) -> bool {
-        self.values.contains_key(name)
+        self.values.contains_key(name) || (name == "sslmode" && self.values.contains_key("ssl"))
     }
 
     pub fn set(&mut self, name: &'static str, value: impl Into<Vec<u8>>) {
@@ -218,12 +219,21 @@ impl ConnectionString {
         follows_secret: bool,
     ) -> Result<&'static Parameter, String> {
         let (name, value) = match (name, value.as_slice()) {
-            ("ssl", b"true") | ("requiressl", [b'1', ..]) => ("sslmode", "require".into()),
+            ("ssl", b"true") | ("requiressl", [b'1', ..]) => {
+                if ["disable", "allow", "prefer"]
+                    .iter()
+                    .any(|mode| self.is("sslmode", mode))
+                {
+                    self.values.remove("sslmode");
+                }
+                ("ssl", "true".into())
+            }
             ("requiressl", _) => ("sslmode", "prefer".into()),
             ("keepalives_retries", _) => ("keepalives_count", value),
             _ => (name, value),
         };
-        let Some(parameter) = Parameter::named(name) else {
+        let parameter = Parameter::named(name).filter(|_| name != "ssl" || value == b"true");
+        let Some(parameter) = parameter else {
             // Anything but a plain word may be the rest of an unescaped password.
             let is_word = name.len() > 2
                 && name.chars().all(|c| {
@@ -325,8 +335,10 @@ mod tests {
             ("postgres://a:1?host=b&port=2", "host=a,b port=1,2"),
             ("postgres://?host=a,b&port=1,2", "host=a,b port=1,2"),
             ("postgres://?ssl%6Dode=require&options=-ca=b", "options=-ca=b sslmode=require"),
-            ("postgres://?ssl=true&keepalives_retries=2", "keepalives_count=2 sslmode=require"),
-            (" host = a\nhost=b requiressl=1 ", "host=b sslmode=require"),
+            ("postgres://?ssl=true&keepalives_retries=2", "keepalives_count=2 ssl=true"),
+            ("postgres://?sslmode=disable&ssl=true", "ssl=true"),
+            ("postgres://?sslmode=verify-full&ssl=true", "ssl=true sslmode=verify-full"),
+            (" host = a\nhost=b requiressl=1 ", "host=b ssl=true"),
             (r"password='a \'b\\'user=c\ d dbname=", r"dbname= password=a 'b\ user=c d"),
         ] {
             let parsed = ConnectionString::parse(text).expect(text);

@@ -8,7 +8,7 @@ mod error;
 mod options;
 
 use super::cancel::Canceller;
-use super::tls::{self, Mode};
+use super::tls::{self, Mode, Reach};
 use crate::postgres::connection_string::ConnectionString;
 use credentials::{CredentialSource, Credentials};
 pub use error::{BadLedgerUrl, ConnectError};
@@ -66,6 +66,8 @@ pub struct Connector {
     shuffles: bool,
     target: Target,
     tls_mode: Mode,
+    /// Whether `tls_mode` is `verify-full` only because the URL has no `sslmode`.
+    verifies_by_default: bool,
     credentials: Arc<CredentialSource>,
     /// The time allowed for each address.
     timeout: Duration,
@@ -95,7 +97,8 @@ impl Connector {
             return Err(BadLedgerUrl(problem.to_owned()));
         }
         let hosts = options::hosts(&parameters).map_err(BadLedgerUrl)?;
-        let tls = tls::Settings::of(&parameters, !hosts.iter().all(Host::is_socket))?;
+        let farthest = hosts.iter().map(Host::reach).max();
+        let tls = tls::Settings::of(&parameters, farthest.unwrap_or(Reach::Socket))?;
 
         let mut config = options::driver_config(&parameters).map_err(BadLedgerUrl)?;
         let timeout = options::seconds(&parameters, "connect_timeout");
@@ -119,6 +122,7 @@ impl Connector {
             shuffles: parameters.is("load_balance_hosts", "random"),
             target,
             tls_mode: tls.mode,
+            verifies_by_default: tls.verifies_by_default,
             credentials: Arc::new(CredentialSource::new(&parameters, password, tls)?),
             timeout: timeout.unwrap_or(tcp_timeout + HANDSHAKE_TIMEOUT),
             demoted: Mutex::default(),
@@ -274,6 +278,9 @@ impl Connector {
                 });
                 open(second).await
             }
+            (Err(ConnectError::Tls(cause)), None) if self.verifies_by_default => Err(
+                ConnectError::Tls(format!("{cause}; {}", tls::DEFAULT_ADVICE)),
+            ),
             (Err(ConnectError::Driver(error)), Some(second))
                 if error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) =>
             {

@@ -1,4 +1,5 @@
-//! TLS for PostgreSQL connections, with libpq's `sslmode` semantics.
+//! TLS for PostgreSQL connections. An `sslmode` has libpq's meaning, but without one, a server on
+//! another host is verified.
 
 mod verifier;
 
@@ -16,6 +17,19 @@ use verifier::{Trust, Verifier};
 
 /// The TLS connector. Cheap to clone.
 pub(super) type Tls = MakeRustlsConnect;
+
+/// What to do if the verification that no `sslmode` asked for fails.
+pub(super) const DEFAULT_ADVICE: &str = "a PostgreSQL server on another host is verified by \
+    default: add sslrootcert=FILE with its CA to the URL, or opt out with sslmode=require (not \
+    verified) or sslmode=disable (not encrypted)";
+
+/// What a connection to a host crosses, in order of increasing exposure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reach {
+    Socket,
+    Loopback,
+    Network,
+}
 
 /// The `sslmode` parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +61,7 @@ enum Roots {
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) mode: Mode,
+    pub(super) verifies_by_default: bool,
     /// Whether the handshake starts without PostgreSQL's own negotiation.
     pub(super) is_direct: bool,
     /// `None` if the mode does not verify.
@@ -66,7 +81,9 @@ pub(super) enum TlsError {
     MissingRoots(&'static str),
     #[error("sslcert and sslkey must be set together")]
     IncompleteIdentity,
-    #[error("sslrootcert=system: no CA certificates in the system trust store: {0}")]
+    #[error(
+        "no CA certificates in the system trust store; install them, or set sslrootcert to a file: {0}"
+    )]
     NoSystemRoots(String),
     #[error("ssl_min_protocol_version is higher than ssl_max_protocol_version")]
     NoVersions,
@@ -75,15 +92,19 @@ pub(super) enum TlsError {
 }
 
 impl Settings {
-    /// Reads checked parameters. Like libpq, it ignores them unless a host `uses_tcp`.
-    pub(super) fn of(parameters: &ConnectionString, uses_tcp: bool) -> Result<Self, TlsError> {
+    /// Reads checked parameters. `reach` is that of the farthest host.
+    pub(super) fn of(parameters: &ConnectionString, reach: Reach) -> Result<Self, TlsError> {
         let roots = parameters.get("sslrootcert").map(|roots| match roots {
             "system" => Roots::System,
             path => Roots::File(path.into()),
         });
         let written = parameters.get("sslmode").map(str::to_ascii_lowercase);
-        let mode = match (written.as_deref(), &roots) {
-            _ if !uses_tcp => Mode::Disable,
+        let verifies_by_default = written.is_none() && reach == Reach::Network;
+        let roots = roots.or(verifies_by_default.then_some(Roots::System));
+        let implied = parameters.is("ssl", "true").then_some("require");
+        let mode = match (written.as_deref().or(implied), &roots) {
+            _ if reach == Reach::Socket => Mode::Disable,
+            _ if verifies_by_default => Mode::VerifyFull,
             // Anyone can get a certificate from a public CA.
             (_, Some(Roots::System)) => Mode::VerifyFull,
             (Some("disable"), _) => Mode::Disable,
@@ -116,6 +137,7 @@ impl Settings {
         }
         Ok(Self {
             mode,
+            verifies_by_default,
             is_direct,
             roots: roots.filter(|_| matches!(mode, Mode::VerifyCa | Mode::VerifyFull)),
             identity,

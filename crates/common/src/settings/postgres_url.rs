@@ -4,11 +4,8 @@ mod defaults;
 
 use std::fmt;
 
-use super::{HIDDEN, Warning};
+use super::HIDDEN;
 use crate::postgres::connection_string::ConnectionString;
-
-const UNVERIFIED_SSL: &str = "ssl=true encrypts, but does not verify who the server is; replace it \
-    with sslmode=verify-full&sslrootcert=system, or with your CA's file instead of system";
 
 /// A PostgreSQL connection string: `postgres://user@host/database`, or libpq's `key=value` pairs.
 ///
@@ -48,17 +45,6 @@ impl LedgerUrl {
         };
         self.variables = defaults::apply(&mut self.parameters, variable)?;
         Ok(())
-    }
-
-    /// Warns about `ssl=true`. To libpq it means `sslmode=require`, but other drivers verify.
-    pub fn ssl_warning(&self, setting: &str) -> Option<Warning> {
-        let is_unverified = self.text.split(['?', '&']).any(|pair| pair == "ssl=true")
-            && self.parameters.is("sslmode", "require")
-            && !self.parameters.is("sslrootcert", "system");
-        is_unverified.then(|| Warning {
-            about: vec![setting.to_owned()],
-            advice: UNVERIFIED_SSL,
-        })
     }
 
     pub(super) fn database(&self) -> Option<&str> {

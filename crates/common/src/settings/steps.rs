@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
-use super::{LedgerUrl, SettingsError, Warning};
+use super::{LedgerUrl, SettingsError};
 use crate::application::{self, Database};
 use framework_url::{Translated, split_scheme, translate};
 
@@ -77,10 +77,6 @@ impl StepsDatabase {
             url,
             search_path,
         })
-    }
-
-    pub fn warning(&self) -> Option<Warning> {
-        self.url.ssl_warning(&format!("{} {}", URL.name, self.name))
     }
 
     /// A handle that connects on first use.
@@ -202,6 +198,15 @@ mod tests {
             ("postgresql://h/d?sslmode=require&sslaccept=accept_invalid_certs", Ok("?sslmode=require")),
             ("postgresql://h/d?ssl=1", Ok(verified)),
             ("postgresql://h/d?ssl=false", Ok("?sslmode=disable")),
+            ("jdbc:postgresql://h/d?ssl=false", Ok("?sslmode=prefer")),
+            ("postgresql://h/d?sslrootcert=ca", Ok("?sslrootcert=ca&sslmode=verify-full")),
+            ("postgresql://h/d?sslrootcert=ca&sslmode=require", Ok("?sslrootcert=ca&sslmode=require")),
+            ("postgresql://h/d?options=-c+search_path%3Dshop+-c+a%3D1", Ok("?options=-c%20search_path%3Dshop%20-c%20a%3D1")),
+            ("postgresql://h/d?options=-c%20TimeZone%3D+02", Ok("?options=-c%20TimeZone%3D+02")),
+            ("postgresql://h/d?max_connections=5&min_connections=1&keepalive=60&max_age=9&pool_jitter=0.2&retry_deadline=1", Ok("")),
+            ("postgresql://h/d?pool_health_check_period=1m&pool_min_idle_conns=1&pool_ping_timeout=1s&description_cache_capacity=9", Ok("")),
+            ("postgresql://h/d?connect_timeout=5&keepalives_idle=9&keepalives_retries=2", Ok("?connect_timeout=5&keepalives_idle=9&keepalives_retries=2")),
+            ("postgresql://h/d?sslResponseTimeout=5", Err("unknown parameter sslResponseTimeout")),
             ("postgresql://h/d?ssl=0&sslrootcert=ca", Err("unknown parameter ssl")),
             ("postgresql://h/d?sslmode=no-verify", Ok("?sslmode=require")),
             ("postgresql://h/d?serverVersion=16&charset=utf8", Ok("")),

@@ -257,11 +257,10 @@ fn as_written(
             "must name the user, host and database, and no service file",
         ));
     }
-    if let Some(warning) = url.ssl_warning(&format!("--{setting}")) {
-        warnings.push(format!(
-            "{warning}. The new files have it as sslmode=require"
-        ));
-    } else if !parameters.is("sslmode", "verify-full") && !parameters.is("sslrootcert", "system") {
+    let is_verified = parameters.get("sslmode").is_none()
+        || parameters.is("sslmode", "verify-full")
+        || parameters.is("sslrootcert", "system");
+    if !is_verified {
         warnings.push(format!(
             "--{setting} does not verify the server; prefer sslmode=verify-full"
         ));

@@ -63,32 +63,6 @@ async fn healthy() {
     );
 }
 
-/// A Unix socket ignores the TLS parameters, so every URL connects.
-#[tokio::test]
-async fn ssl_true_warns() {
-    let (f, server) = tokio::join!(setup(), postgres(|o| o.fsync = true));
-    let (sh, url) = (Shell::new(f.service.grpc), server.new_url().await);
-    let (redis, fix) = (
-        f.redis.admin_url(),
-        "sslmode=verify-full&sslrootcert=system",
-    );
-    #[rustfmt::skip]
-    let cases = [
-        (format!("doctor --redis-url {redis} --ledger-url {url}?ssl=true"), 0, true),
-        (format!("doctor --strict --redis-url {redis} --ledger-url {url}?ssl=true"), 83, true),
-        (format!("migrate --ledger-url {url}?ssl=true"), 0, true),
-        (format!("config --strict --steps-database-url {url}?ssl=true"), 0, true),
-        // This database has no application schema.
-        (format!("steps ls --steps-database-url {url}?ssl=true"), 2, true),
-        (format!("config --steps-database-url {url}?ssl=true&sslmode=verify-full"), 0, false),
-    ];
-    for (line, code, warns) in cases {
-        let output = sh.exits(code, &line).await;
-        let has_warning = (output.stdout + &output.stderr).contains(&format!("it with {fix}"));
-        assert_eq!(has_warning, warns, "{line}");
-    }
-}
-
 #[tokio::test]
 async fn standby() {
     let (f, server) = tokio::join!(setup(), Postgres::start());

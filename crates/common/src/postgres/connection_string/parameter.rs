@@ -89,6 +89,8 @@ pub static PARAMETERS: &[Parameter] = &[
     parameter("target_session_attrs", "PGTARGETSESSIONATTRS", OneOf(&["any", "read-write", "primary"])),
     parameter("load_balance_hosts", "PGLOADBALANCEHOSTS", OneOf(&["disable", "random"])),
     parameter("channel_binding", "PGCHANNELBINDING", OneOf(&["disable", "prefer", "require"])),
+    // Applies unless sslmode follows it, so it must stay before that.
+    parameter("ssl", "", OneOf(&["true"])),
     parameter("sslmode", "PGSSLMODE", OneOf(&["disable", "allow", "prefer", "require", "verify-ca", "verify-full"])),
     parameter("sslnegotiation", "PGSSLNEGOTIATION", OneOf(&["postgres", "direct"])),
     parameter("sslrootcert", "PGSSLROOTCERT", Any),

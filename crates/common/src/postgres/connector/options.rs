@@ -1,6 +1,7 @@
 //! Converts the parameters of a connection string to hosts and driver options.
 
 use crate::postgres::connection_string::ConnectionString;
+use crate::postgres::tls::Reach;
 use nix::unistd::{User, geteuid};
 use std::net::IpAddr;
 use std::path::Path;
@@ -25,6 +26,16 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn is_socket(&self) -> bool {
         self.address.is_none() && self.name.starts_with('/')
+    }
+
+    /// A name is not resolved for this, because DNS must not decide whether TLS is needed.
+    pub(super) fn reach(&self) -> Reach {
+        match self.address.or(self.name.parse().ok()) {
+            _ if self.is_socket() => Reach::Socket,
+            Some(ip) if ip.to_canonical().is_loopback() => Reach::Loopback,
+            None if self.name.eq_ignore_ascii_case("localhost") => Reach::Loopback,
+            _ => Reach::Network,
+        }
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) fn apply(
     if !parameters.contains("sslmode")
         && variable("PGREQUIRESSL").is_some_and(|value| value.starts_with('1'))
     {
-        parameters.set("sslmode", "require");
+        parameters.set("ssl", "true");
         used.push("PGREQUIRESSL");
     }
 

@@ -1,11 +1,12 @@
 //! Translates a `DATABASE_URL`, as application frameworks write it, to libpq's form.
 //!
-//! A parameter that is not listed here is passed on, and refused if libpq does not have it. So one
+//! A parameter that is not known here is passed on, and refused if libpq does not have it. So one
 //! that affects TLS is never ignored. Errors never quote a value, which may be part of a password.
 
 use percent_encoding::{percent_decode_str, percent_encode};
 
-use crate::settings::URL_VALUE;
+use crate::postgres::connection_string::Parameter;
+use crate::settings::{URL_VALUE, is_client_tuning};
 
 /// SQLAlchemy adds its driver to these, as in `postgresql+asyncpg`.
 const SCHEMES: [&str; 7] = [
@@ -30,19 +31,19 @@ const PRISMA_POOL: [&str; 7] = [
     "max_idle_connection_lifetime",
 ];
 
-/// Other settings of the application's pool, statement cache and sessions.
+/// Settings of the application's statements and sessions, in addition to [`is_client_tuning`].
 #[rustfmt::skip]
 const APPLICATION_ONLY: &[&str] = &[
     // Rails
-    "pool", "encoding", "timeout", "checkout_timeout", "idle_timeout", "reaping_frequency", "prepared_statements", "statement_limit", "advisory_locks",
+    "encoding", "reaping_frequency", "prepared_statements", "statement_limit", "advisory_locks", "min_messages",
     // Django and SQLAlchemy
-    "conn_max_age", "conn_health_checks", "atomic_requests", "disable_server_side_cursors", "prepared_statement_cache_size", "prepare_threshold",
-    // Doctrine, Ecto, node-postgres and Supabase
-    "serverVersion", "charset", "pool_size", "statement_timeout", "supa",
+    "atomic_requests", "disable_server_side_cursors", "prepare_threshold",
+    // Doctrine and Supabase
+    "serverVersion", "charset", "supa",
     // pgx
-    "pool_max_conns", "pool_min_conns", "pool_max_conn_lifetime", "pool_max_conn_idle_time", "default_query_exec_mode", "statement_cache_capacity", "TimeZone", "timezone",
+    "default_query_exec_mode", "TimeZone", "timezone",
     // JDBC
-    "ApplicationName", "prepareThreshold", "reWriteBatchedInserts", "stringtype", "connectTimeout", "socketTimeout", "tcpKeepAlive",
+    "ApplicationName", "prepareThreshold", "reWriteBatchedInserts", "stringtype",
 ];
 
 pub(super) struct Translated {
@@ -71,8 +72,9 @@ pub(super) fn translate(scheme: &str, rest: &str) -> Result<Translated, String> 
         );
     }
     let (mut pairs, mut search_paths) = (Vec::new(), Vec::new());
-    // Set by a parameter with which the framework verifies the server's certificate and name.
-    let mut verifies = false;
+    // Set by a parameter with which the framework verifies the server's certificate and name, as
+    // node-postgres does with a lone CA.
+    let mut verifies = has(&"sslrootcert") && !has(&"sslmode") && !has(&"ssl");
     for pair in query.split('&') {
         match pair.split_once('=').unwrap_or((pair, "")) {
             ("search_path" | "currentSchema" | "schema_search_path", path) => {
@@ -85,10 +87,13 @@ pub(super) fn translate(scheme: &str, rest: &str) -> Result<Translated, String> 
             ("sslaccept", "accept_invalid_certs") | ("uselibpqcompat", "true") => {}
             // Any other TLS parameter would override it in node-postgres.
             ("ssl", "false" | "0") if query.matches("ssl").count() == 1 => {
-                pairs.push("sslmode=disable".to_owned())
+                let mode = if scheme == JDBC { "prefer" } else { "disable" };
+                pairs.push(format!("sslmode={mode}"));
             }
             ("ssl", "1") if !has(&"sslmode") => verifies = true,
-            ("sslmode", "no-verify") => pairs.push("sslmode=require".to_owned()),
+            ("sslmode" | "ssl", "no-verify") => pairs.push("sslmode=require".to_owned()),
+            // SQLAlchemy writes a space as +. To libpq it is a plus sign, which a value can have too.
+            ("options", _) => pairs.push(pair.replace("-c+", "-c%20").replace("+-", "%20-")),
             // asyncpg's name for it.
             (
                 "ssl",
@@ -98,7 +103,7 @@ pub(super) fn translate(scheme: &str, rest: &str) -> Result<Translated, String> 
             }
             // After a mistyped separator, the value includes another parameter.
             (_, value) if value.contains('=') => pairs.push(pair.to_owned()),
-            (name, _) if PRISMA_POOL.contains(&name) || APPLICATION_ONLY.contains(&name) => {}
+            (name, _) if is_application_only(name) => {}
             _ => pairs.push(pair.to_owned()),
         }
     }
@@ -120,6 +125,14 @@ pub(super) fn translate(scheme: &str, rest: &str) -> Result<Translated, String> 
         url: url.trim_end_matches('?').to_owned(),
         search_path: search_paths.pop(),
     })
+}
+
+fn is_application_only(name: &str) -> bool {
+    let is_ours = Parameter::named(name).is_some() || name.starts_with("keepalives_");
+    !is_ours
+        && (is_client_tuning(name)
+            || PRISMA_POOL.contains(&name)
+            || APPLICATION_ONLY.contains(&name))
 }
 
 /// Prisma takes its `schema` literally, whereas a `search_path` is folded to lowercase.

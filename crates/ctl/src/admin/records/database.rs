@@ -21,9 +21,6 @@ impl DatabaseArgs {
         let Some(settings) = self.args.load()? else {
             return Ok(None);
         };
-        if let Some(warning) = settings.warning() {
-            note(format_args!("warning: {warning}"));
-        }
         Ok(Some(settings.open()?))
     }
 
