@@ -188,6 +188,9 @@ pub(crate) async fn run_process(settings: Config, telemetry: Telemetry) -> Resul
             shutdown.cancel();
         });
     }
+    if redis_options(&settings).is_none() {
+        crate::store::embedded::restrict_umask(&settings.effective_data_dir()?);
+    }
     trace::record_identifiers(settings.trace_identifiers);
     let listeners = Listeners::bind(&settings).await?;
     let grace = settings.drain_grace;

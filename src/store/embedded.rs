@@ -28,6 +28,7 @@ use data_dir::{DataDir, failed_at};
 pub(crate) use loss::Loss;
 pub use memory::MemorySettings;
 use memory::OomWatch;
+pub(crate) use permissions::restrict_umask;
 use server::{Launcher, Process};
 
 /// How long `start` waits for readiness. A broken server exits within milliseconds. One with a

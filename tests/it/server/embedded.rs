@@ -5,6 +5,7 @@ mod storage;
 use crate::support::data_dir::{
     DataDir, query, redis_server, server_pid, set, wait_for_exit, wait_for_key,
 };
+use crate::support::program::Program;
 use crate::support::{BOUND, eventually};
 use claimlock::testing::{Embedded, EmbeddedError, EmbeddedSettings};
 use nix::errno::Errno;
@@ -38,6 +39,28 @@ async fn start_with_fsync(dir: &DataDir) -> Embedded {
 async fn config(embedded: &Embedded, name: &str) -> String {
     let reply = query::<(String, String)>(&embedded.redis_url(), &["CONFIG", "GET", name]).await;
     reply.unwrap().1
+}
+
+#[tokio::test]
+async fn directory_made_by_mkdir_becomes_private() {
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    // A directory with other files keeps its mode, because it may have other users.
+    for (has_other_files, expected) in [(false, 0o700), (true, 0o755)] {
+        let dir = DataDir::new();
+        fs::create_dir(&dir.path).unwrap();
+        fs::set_permissions(&dir.path, fs::Permissions::from_mode(0o755)).unwrap();
+        if has_other_files {
+            fs::write(dir.path.join("notes"), "").unwrap();
+        }
+        let mut server = Program::serve_embedded(&dir.path).await;
+        server.terminate().await;
+        assert_eq!(mode(&dir.path), expected);
+        if has_other_files {
+            let file = dir.append_only_file();
+            assert_eq!((mode(file.parent().unwrap()), mode(&file)), (0o700, 0o600));
+        }
+        assert!(!server.log().contains("other users"));
+    }
 }
 
 async fn set_many(embedded: &Embedded, count: u32) {

@@ -191,7 +191,7 @@ def volume() -> Iterator[Path]:
         (0, 0o777, True, USER, False),
         (0, 0o777, False, USER, True),
         (0, 0o2775, True, 0, True),
-        (USER, 0o755, True, USER, True),
+        (USER, 0o755, True, USER, False),
         (USER, 0o700, False, 0, False),
     ],
     ids=["fsGroup", "host path", "shared directory", "root's backup", "own open directory", "image"],

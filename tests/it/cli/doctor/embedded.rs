@@ -32,7 +32,7 @@ async fn data_directory_is_not_modified() {
     assert!(!sh.exists("data"));
 
     fs::create_dir(&path).unwrap();
-    sh.chmod("data", 0o755);
+    sh.chmod("data", 0o777);
     let report = doctor(&sh, &flag).await;
     report.has("warn data folder", "", "chmod 700");
     fs::remove_dir(&path).expect("it is still empty");
