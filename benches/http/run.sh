@@ -9,7 +9,7 @@ readonly binary=${1:?the claimlock binary} ROUNDS=${ROUNDS:-7} SECONDS_EACH=${SE
 source "$(dirname "$0")/../servers.sh"
 
 cat >"$dir/load.lua" <<'LUA'
-local count, template = 0, '{"scope":"bench","key":"%d","claimToken":"%032d","operation":"charge","lease":"30s","body":"%s"}'
+local count, template = 0, '{"scope":"bench","key":"%d","claimToken":"%032d","operation":"charge","lease":"30s","onLeaseOver":1,"body":"%s"}'
 function request()
   count = count + 1
   return wrk.format("POST", nil, { ["Content-Type"] = "application/json" }, template:format(count, count, ("A"):rep(268)))

@@ -70,6 +70,7 @@ func send(ctx context.Context, conn grpc.ClientConnInterface, op *history.Operat
 		return err
 	case op.Action == history.Acquire:
 		request := &pb.ClaimRequest{Key: name, Operation: "test", ClaimToken: token, Holder: token, Lease: lease, Wait: wait}
+		request.OnLeaseOver = pb.LeaseOverPolicy_LEASE_OVER_POLICY_TAKE_OVER
 		if op.Key.MarkUncertain {
 			request.OnLeaseOver = pb.LeaseOverPolicy_LEASE_OVER_POLICY_MARK_UNCERTAIN
 		}
