@@ -70,7 +70,7 @@ claims:
       - &fresh [Claim, b, {}, {claimed: {takenOver: false, fencingToken: {$above: "${fence}"}}}]
   lease expired:
     write:
-      - &brief [Claim, a, {lease: 0.001s}, *granted]
+      - &brief [Claim, a, {lease: 0.001s, onLeaseOver: LEASE_OVER_POLICY_TAKE_OVER}, *granted]
     read:
       - [GetClaim, "", {}, {claim: {state: CLAIM_STATE_LEASE_OVER}}]
       - &takeover [Claim, b, {wait: 5s, lease: 3600s}, {claimed: {takenOver: true, attempt: "2", fencingToken: {$above: "${fence}"}}}]
@@ -94,7 +94,7 @@ claims:
       - [Claim, b, {}, {uncertain: {checkpoint: {$bytes: step 2}}}]
       - [GetClaim, "", {}, {claim: {state: CLAIM_STATE_UNCERTAIN, abandonReason: timeout}}]
   abandoned with unknown effect:
-    write: [*claim, *unknown]
+    write: [[Claim, a, {onLeaseOver: LEASE_OVER_POLICY_TAKE_OVER}, *granted], *unknown]
     read: [*unknown, *takeover]
   abandoned with no effect:
     write:
