@@ -238,7 +238,7 @@ v4 claims:
     write:
       - - Claim
         - a
-        - &order {scope: anna, operation: charge, lease: 3600s, jsonBody: {$bytes: '{"cents": 4200}'}}
+        - &order {scope: anna, operation: charge, lease: 3600s, onLeaseOver: LEASE_OVER_POLICY_TAKE_OVER, jsonBody: {$bytes: '{"cents": 4200}'}}
         - claimed: {identity: {$save: identity}, requestDigest: {$save: digest}}
     read:
       - [Claim, a, *order, &identified {claimed: {identity: "${identity}", requestDigest: "${digest}"}}]
