@@ -17,7 +17,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from support.program import Program, until
 
 CLAIMLOCK = os.environ.get("CLAIMLOCK_BIN", "claimlock")
-HEADERS = {"Authorization": "Bearer sk_test_shoes", "Content-Type": "application/json"}
+# As behind a load balancer, both gateways get the same Host.
+HEADERS = {"Host": "shop.test", "Authorization": "Bearer sk_test_shoes", "Content-Type": "application/json"}
 
 
 def gateway(upstream: str) -> Program:

@@ -133,7 +133,9 @@ class Client(FastHttpUser):
 
     def send(self, service: Service, key: str, body: dict[str, object]) -> tuple[Any, ...] | None:
         """What must be the same for each copy; None for an answer that says to come again."""
-        headers = {"Authorization": f"Bearer {service.api_key}", "Idempotency-Key": key}
+        # As behind a load balancer, both gateways get the same Host.
+        host = urlsplit(self.environment.host).netloc
+        headers = {"Host": host, "Authorization": f"Bearer {service.api_key}", "Idempotency-Key": key}
         session = random.choice(self.sessions)
         with session.post(service.path, json=body, headers=headers, catch_response=True) as response:
             storm.copies += 1

@@ -27,6 +27,7 @@ mod claimed;
 mod exchange;
 mod execution;
 mod form;
+mod host;
 mod identity;
 mod problem;
 mod redirect;
@@ -95,6 +96,7 @@ pub struct IdempotencyLayer {
     /// `None` for POST and PATCH.
     methods: Option<Vec<Method>>,
     ignored_key_warning: Arc<Once>,
+    is_gateway: bool,
     key_required: bool,
     fail_open: bool,
     max_body: usize,
@@ -137,6 +139,7 @@ impl IdempotencyLayer {
             response_retention: None,
             methods: None,
             ignored_key_warning: Arc::new(Once::new()),
+            is_gateway: false,
             key_required: true,
             fail_open: false,
             max_body: 8 << 20,
@@ -177,6 +180,14 @@ impl IdempotencyLayer {
     #[must_use]
     pub fn can_free(status: u16) -> bool {
         matches!(status, 307 | 308 | 400..=499 | 503)
+    }
+
+    /// Protects every request, because the gateway has already selected them, and replays a
+    /// response only on the host that produced it.
+    #[doc(hidden)]
+    pub fn in_gateway(mut self) -> Self {
+        self.is_gateway = true;
+        self
     }
 
     /// Replaces the protected methods, POST and PATCH. A layer cannot tell whether it wraps one
@@ -335,6 +346,9 @@ impl IdempotencyLayer {
     }
 
     fn protects(&self, request: &Request<Body>) -> bool {
+        if self.is_gateway {
+            return true;
+        }
         let method = request.method();
         let has_key = request.headers().contains_key(IDEMPOTENCY_KEY);
         let is_same = |other: &Method| other.as_str().eq_ignore_ascii_case(method.as_str());

@@ -31,7 +31,8 @@ rotated credential is a new scope, in which a retry runs again.
 Route options:
   key=optional|required|exempt    without a key: pass (default) or 400;
                                   exempt never protects
-  methods=METHOD,...              protected methods (default POST,PATCH)
+  methods=METHOD,...              what key=required and event-id apply to
+                                  (default POST,PATCH)
   on-failure=uncertain|take-over  after an unknown outcome, a retry gets 409
                                   (default) or runs again
   wait=DURATION                   a duplicate waits for the response
@@ -60,7 +61,7 @@ Examples:
 
 /// Add Idempotency-Key support to any HTTP service, as a reverse proxy
 ///
-/// Forwards each POST or PATCH request with a key once, and replays its response to retries. All
+/// Forwards each write request with a key once, and replays its response to retries. All
 /// other requests stream through. Runs until SIGTERM or Ctrl-C.
 #[derive(Args)]
 #[command(after_help = HELP)]
@@ -95,7 +96,7 @@ pub struct Gateway {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// How long keys and responses are kept [default: the server's, 24h]
+    /// How long keys and responses are kept [default: 24h, or the server's maximum if that is lower]
     #[arg(long, value_name = "DURATION", value_parser = retention)]
     retention: Option<Duration>,
 

@@ -59,7 +59,7 @@ impl Server {
         problem_body: Option<ProblemBody>,
     ) -> Result<Self, String> {
         let listener = Listener::default();
-        rule::warn_about_repeats(&rules);
+        rule::refuse_repeats(&rules)?;
         defaults.layer = defaults
             .layer
             // The upstream timeout already limits the work.

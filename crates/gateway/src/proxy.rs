@@ -146,15 +146,17 @@ impl Proxy {
             return Ok(None);
         }
         let has_key = headers.contains_key(IDEMPOTENCY_KEY);
+        let is_ambiguous = |name: &HeaderName| headers::is_ambiguous(headers, name);
+        let may_have_key = has_key || is_ambiguous(&IDEMPOTENCY_KEY);
         let route = match self.routes.find(request.uri().path()) {
-            None if self.routes.any_covers(method) => return Err(AMBIGUOUS),
+            None if may_have_key || self.routes.any_covers(method) => return Err(AMBIGUOUS),
             Some(route) if route.key == KeyMode::Exempt => return Ok(None),
-            Some(route) if route.covers(method) => route,
+            Some(route) if route.covers(method) || may_have_key && route.takes_keys => route,
             route => {
                 if has_key {
                     let prefix = route.map_or("", |route| &route.prefix);
                     let cause = format!(
-                        "Idempotency-Key ignored: {:.16} is not among the methods= of the route {prefix}/",
+                        "Idempotency-Key ignored: {:.16} on the route {prefix}/, which has an event-id= or no --scope flag",
                         method.as_str()
                     );
                     self.reporter.report("key-ignored", Some(&cause));
@@ -162,7 +164,6 @@ impl Proxy {
                 return Ok(None);
             }
         };
-        let is_ambiguous = |name: &HeaderName| headers::is_ambiguous(headers, name);
         match &route.event_id {
             Some(id) if id.is_ambiguous(headers) => return Err(AMBIGUOUS),
             Some(_) => return Ok(Some(route)),

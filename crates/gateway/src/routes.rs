@@ -32,7 +32,10 @@ pub(crate) struct Defaults {
 pub(super) struct Route {
     pub(super) prefix: String,
     lower_case_prefix: String,
+    /// Those that `key=required` and `event-id=` apply to.
     methods: Vec<Method>,
+    /// Whether a write with an `Idempotency-Key` is protected.
+    pub(super) takes_keys: bool,
     wait: Duration,
     pub(super) key: KeyMode,
     pub(super) policy: Policy,
@@ -112,12 +115,13 @@ impl Route {
             .on_event(move |event| reporter.report_on(&route, event.outcome, event.error))
             .on_lease_over(policy)
             .wait(wait)
-            .methods(methods.clone());
+            .in_gateway();
         Ok(Self {
             prefix: prefix.to_owned(),
             lower_case_prefix: prefix.to_lowercase(),
             service: layer.layer(defaults.upstream.clone()),
             methods,
+            takes_keys: defaults.has_scope && event_id.is_none(),
             wait,
             key,
             policy,

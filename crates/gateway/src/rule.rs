@@ -81,9 +81,8 @@ impl Rule {
     }
 }
 
-/// Warns about options that one prefix has twice, in one rule or several. They keep their meaning,
-/// because stored keys depend on it.
-pub(super) fn warn_about_repeats(rules: &[Rule]) {
+/// Refuses an option that has two values for one prefix, in one rule or several.
+pub(super) fn refuse_repeats(rules: &[Rule]) -> Result<(), String> {
     let mut given = BTreeMap::<_, Vec<&str>>::new();
     for rule in rules {
         for (option, value) in rule.words.iter().filter_map(|word| word.split_once('=')) {
@@ -97,24 +96,24 @@ pub(super) fn warn_about_repeats(rules: &[Rule]) {
         let parts = values.iter().map(|it| it.trim_start_matches("all:"));
         let list = Vec::from_iter(parts).join(",");
         let fix = match option {
-            _ if earlier.is_empty() => continue,
-            _ if values.contains(&"none") || earlier.iter().all(|it| it == last) => {
-                "keep only one".to_owned()
-            }
-            "event-id" => format!(
-                "only {last} applies, so distinct events that share it are dropped; write \
-                 event-id=all:{}, with * for the array index of a batch; first read \"Routes for \
-                 common senders\" and \"Change a route's ID\" in docs/guides/webhooks.md",
+            _ if earlier.iter().all(|it| it == last) => continue,
+            "event-id" if !values.contains(&"none") => format!(
+                "distinct events that share one of them would be dropped; write \
+                 event-id=all:{}, with * for the array index of a batch. Events that were stored \
+                 under {last} do not match that, so first read \"Change a route's ID\" in \
+                 docs/guides/webhooks.md",
                 Vec::from_iter(list.split(',').map(with_wildcard)).join(",")
             ),
-            "methods" | "store" | "free" => {
-                format!("only {last} applies; to combine them, write {option}={list}")
+            "methods" | "store" | "free" if !values.contains(&"none") => {
+                format!("keep only one, or combine them as {option}={list}")
             }
-            _ => format!("only {last} applies; remove the others"),
+            _ => "keep only one".to_owned(),
         };
-        let route = format!("{prefix}/");
-        tracing::warn!(route, option, fix, "route option is repeated");
+        return Err(format!(
+            "--route {prefix}/: {option}= has several values: {fix}"
+        ));
     }
+    Ok(())
 }
 
 /// Replaces a pointer's first index 0, which would identify a batch by its first event only.

@@ -36,7 +36,7 @@ class Gateway:
         """Expects a replay, except of a failure. Returns the body."""
         own = {name.replace("_", "-"): value for name, value in headers.items()}
         connection = HTTPConnection(self.address)
-        connection.request(method, target, body.encode(), self.headers | own)
+        connection.request(method, target, body.encode(), {"Host": "shop.test"} | self.headers | own)
         response = connection.getresponse()
         replayed = None if RECORD or status >= 400 else "true"
         assert (response.status, response.getheader("Idempotency-Replayed")) == (status, replayed), response.read()

@@ -159,7 +159,8 @@ impl Send {
         let content = self.content(names)?;
         let mut lines = vec![
             format!("{} {} HTTP/1.1", self.method, names.fill(&self.to)?),
-            format!("Host: {to}"),
+            // Instances of one service have the same name, whatever their ports.
+            format!("Host: {}", to.ip()),
         ];
         if !self.keeps_connection {
             lines.push("Connection: close".to_owned());

@@ -45,6 +45,61 @@ async fn scope_combines_headers() {
 }
 
 #[tokio::test]
+async fn response_stays_on_its_host() {
+    let stack = Stack::start(&[]).await;
+    let on = |key, host: &str| keyed(key).replace("shop.example", &host.replace('|', "\r\n"));
+    let forged = "201 |Claimlock-Host-Sha256: 0";
+    stack.exchange(&keyed("k"), forged).await;
+    for (host, expected) in [
+        ("shop.example", "201 replayed"),
+        ("SHOP.example.:443", "201 replayed"),
+        (
+            "shop.example:80|X-Forwarded-Host: Shop.example",
+            "201 replayed",
+        ),
+        ("other.example", "409 other-host"),
+        ("shop.example:8080", "409 other-host"),
+        (
+            "shop.example|X-Forwarded-Host: other.example",
+            "409 other-host",
+        ),
+        (
+            "other.example|X-Forwarded-Host: shop.example",
+            "409 other-host",
+        ),
+    ] {
+        let response = stack.gateway.send(&on("k", host)).await.read().await;
+        assert_eq!(response.outcome(), expected, "{host}");
+        assert!(!format!("{response:?}").contains("sha256"), "{response:?}");
+    }
+    let absolute = keyed("k").replace("/charges", "http://other.example/charges");
+    assert_eq!(stack.gateway.outcome(&absolute).await, "409 other-host");
+
+    // A retry follows the redirect again, to the host that has the response.
+    let (bare, www) = (keyed("moved"), on("moved", "www.shop.example"));
+    stack
+        .exchange(&bare, "308 |Location: http://www.shop.example/charges")
+        .await;
+    stack.forward(&www).await;
+    for (text, expected) in [
+        (bare, "308 replayed"),
+        (www, "201 replayed"),
+        (on("moved", "other.example"), "409 other-host"),
+    ] {
+        assert_eq!(stack.gateway.outcome(&text).await, expected, "{text}");
+    }
+
+    // An operator's response has no digest.
+    stack
+        .cli("claims resolve k --scope=anna --complete --overwrite --status=202 --reason=r --yes")
+        .await;
+    assert_eq!(
+        stack.gateway.outcome(&on("k", "other.example")).await,
+        "202 replayed"
+    );
+}
+
+#[tokio::test]
 async fn cors_suits_each_caller() {
     let from = |origin, key| {
         request(

@@ -142,7 +142,8 @@ async fn absolute_target_stays_on_upstream() {
         .await;
     assert_eq!(received.start, "POST /charges HTTP/1.1");
     assert_eq!(received.all("host"), [&other]);
-    assert_eq!(stack.gateway.outcome(&keyed("k")).await, "201 replayed");
+    let retry = keyed("k").replace("shop.example", &other);
+    assert_eq!(stack.gateway.outcome(&retry).await, "201 replayed");
 }
 
 #[tokio::test]
@@ -193,7 +194,7 @@ async fn path_aliases_keep_their_rule() {
         ("POST /v1/chargesx", ""),
         ("POST /v1//Other", ""),
         ("POST /v1/charges/hooks/a", "Idempotency-Key: k"),
-        ("PUT /v1/./charges", "Idempotency-Key: k"),
+        ("PUT /v1/./charges", ""),
     ] {
         let received = stack.forward(&request(start, key)).await;
         assert!(received.all("claimlock-attempt").is_empty(), "{start}");

@@ -46,18 +46,45 @@ async fn statuses_free_store_or_block() {
 }
 
 #[tokio::test]
-async fn ignored_key_is_reported() {
-    let stack = Stack::start(&["--route=/ key=required", "--route=/a methods=put"]).await;
-    let with_key = |start| request(start, "Idempotency-Key: k");
-    for start in ["DELETE /a", "PUT /", "PUT /", "POST /a", "GET /a", "PUT /a"] {
-        stack.forward(&with_key(start)).await;
+async fn every_write_with_a_key_is_protected() {
+    let (stack, ruled) = tokio::join!(
+        Stack::start(&[]),
+        Stack::start(&[
+            "--route=/ key=required",
+            "--route=/a methods=put",
+            "--route=/h event-id=json:/id"
+        ])
+    );
+    for method in ["POST", "PATCH", "PUT", "DELETE", "MOVE", "delete"] {
+        for stack in [&stack, &ruled] {
+            let text = request(
+                &format!("{method} /a"),
+                &format!("Idempotency-Key: {method}"),
+            );
+            stack.forward(&text).await;
+            assert_eq!(stack.gateway.outcome(&text).await, "201 replayed");
+        }
     }
-    stack.forward(&request("PUT /", "")).await;
-    for (start, expected) in [("PUT /a", "201 replayed"), ("PUT //a", crate::AMBIGUOUS)] {
-        assert_eq!(stack.gateway.outcome(&with_key(start)).await, expected);
+    let key = "Idempotency-Key: k";
+    for (start, key) in [
+        ("GET /a", key),
+        ("PUT /", ""),
+        ("POST /a", ""),
+        ("PUT /h", key),
+    ]
+    .repeat(2)
+    {
+        ruled.forward(&request(start, key)).await;
     }
-    stack.gateway.await_events("key-ignored", 4).await;
-    eventually(async || stack.gateway.process.log().contains("ignored: DELETE")).await;
+    for (start, key, expected) in [
+        ("PUT /a", "", "400 key-missing"),
+        ("DELETE //a", key, crate::AMBIGUOUS),
+        ("DELETE /", "Idempotency_Key: k", crate::AMBIGUOUS),
+    ] {
+        assert_eq!(ruled.gateway.outcome(&request(start, key)).await, expected);
+    }
+    ruled.gateway.await_events("key-ignored", 2).await;
+    eventually(async || ruled.gateway.process.log().contains("ignored: PUT")).await;
 }
 
 #[tokio::test]

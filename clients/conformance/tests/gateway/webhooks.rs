@@ -76,28 +76,41 @@ async fn event_is_stored_without_a_digest() {
 }
 
 #[tokio::test]
-async fn repeated_options_warn() {
-    let rules = [
-        "--route=/hooks event-id=json:/a event-id=json:/b methods=PUT",
-        "--route=/hooks/ methods=POST",
-        "--route=/batch event-id=json:/e/0/a event-id=json:/e/0/b",
-        "--route=/hooks/header event-id=all:header:x-user,header:webhook-id",
-    ];
-    let stack = Stack::start(&rules).await;
-    stack.forward(&by_json(r#"{"a":1,"b":1}"#)).await;
-    for (text, outcome) in [
-        (by_json(r#"{"a":2,"b":1}"#), "201 replayed"),
-        (by_header("", "a|Webhook-Id: b"), crate::AMBIGUOUS),
+async fn repeated_options_are_refused() {
+    let program = claimlock_conformance::options::sibling_binary("claimlock").unwrap();
+    for (rules, fix) in [
+        (
+            "/h event-id=json:/a event-id=json:/b",
+            "event-id=all:json:/a,json:/b",
+        ),
+        (
+            "/h event-id=json:/e/0/a|/h/ event-id=json:/e/0/b",
+            "event-id=all:json:/e/*/a,json:/e/*/b",
+        ),
+        ("/h event-id=json:/a event-id=none", "only one"),
+        ("/h methods=PUT|/h methods=POST", "methods=PUT,POST"),
+        ("/h key=required key=exempt", "only one"),
     ] {
-        assert_eq!(stack.gateway.outcome(&text).await, outcome);
+        let mut command = claimlock_conformance::child::command(&[&program]).unwrap();
+        command.args([
+            "gateway",
+            "--scope-shared",
+            "--listen=127.0.0.1:0",
+            "--upstream=http://127.0.0.1:1",
+        ]);
+        command.args(rules.split('|').map(|rule| format!("--route={rule}")));
+        let output = crate::support::in_time(command.output()).await.unwrap();
+        let is_named = String::from_utf8_lossy(&output.stderr).contains(fix);
+        assert!(
+            output.status.code() == Some(2) && is_named,
+            "{rules}: {output:?}"
+        );
     }
-    for fix in [
-        "event-id=all:json:/a,json:/b",
-        "event-id=all:json:/e/*/a,json:/e/*/b",
-        "methods=PUT,POST",
-    ] {
-        eventually(async || stack.gateway.process.log().contains(fix)).await;
-    }
+    // Nothing is dropped if the values are equal.
+    let rule = "--route=/hooks event-id=all:header:x-user,header:webhook-id";
+    let stack = Stack::start(&[rule, rule]).await;
+    let repeated = by_header("", "a|Webhook-Id: b");
+    assert_eq!(stack.gateway.outcome(&repeated).await, crate::AMBIGUOUS);
 }
 
 /// Distinct events of a documented sender, which have as much in common as they can.
@@ -220,7 +233,7 @@ async fn only_accepted_events_are_kept() {
     for (path, status, minutes) in [
         ("", 200, 7 * 1440),
         ("", 500, 10),
-        ("/long", 202, 20 * 1440),
+        ("/long", 202, 30 * 1440),
     ] {
         stack
             .exchange(
@@ -236,4 +249,22 @@ async fn only_accepted_events_are_kept() {
         assert!((left.as_secs() / 60).abs_diff(minutes) <= 1, "{claim}");
     }
     stack.gateway.await_events("misconfigured", 1).await;
+}
+
+#[tokio::test]
+async fn default_retention_is_the_most_that_the_server_allows() {
+    let program = claimlock_conformance::options::sibling_binary("claimlock").unwrap();
+    for minutes in [5, 720, 6 * 1440] {
+        let limit = format!("--max-retention={minutes}m");
+        let server = claimlock_conformance::server::Server::start(&program, &[&limit]).await;
+        let stack = Stack::on(server.unwrap(), &["--route=/hooks event-id=json:/id"]).await;
+        for text in [by_json(r#"{"id":"e"}"#), crate::support::keyed("k")] {
+            stack.forward(&text).await;
+            assert_eq!(stack.gateway.outcome(&text).await, "201 replayed");
+        }
+        let claim: Value =
+            serde_json::from_str(&stack.cli("claims ls --prefix=e -o json").await).unwrap();
+        let left = humantime::parse_duration(claim["retentionLeft"].as_str().unwrap()).unwrap();
+        assert!((left.as_secs() / 60).abs_diff(minutes) <= 1, "{claim}");
+    }
 }

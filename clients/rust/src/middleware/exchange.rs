@@ -2,8 +2,11 @@
 
 use super::buffer::Buffer;
 use super::execution::Execution;
+use super::host::Host;
 use super::problem::{IN_FLIGHT, LOST, MISCONFIGURED, MISMATCH, Problem, UNAVAILABLE, UNCERTAIN};
-use super::{Claimed, IdempotencyLayer, form, identity, redirect, stored, timeouts, uploads};
+use super::{
+    Claimed, IdempotencyLayer, form, identity, redirect, stored, timeouts, uploads, webhook,
+};
 use crate::proto::claim_request::Request as Content;
 use crate::proto::{LeaseOverPolicy, Replay};
 use crate::{Attempt, Claim, Client, FailureKind, time};
@@ -76,7 +79,8 @@ async fn decide(
     let buffer = Buffer::new(&layer.memory, layer.max_response)?;
 
     let client = layer.client.in_trace_of(&head.headers);
-    let Some(attempt) = claim(layer, &client, head, &body, request).await? else {
+    let host = layer.is_gateway.then(|| Host::of(&head.headers));
+    let Some(attempt) = claim(layer, &client, head, host.as_ref(), &body, request).await? else {
         return Ok(Decision::Pass(body.into()));
     };
     let accepted = stored::accepted_encodings(&head.headers);
@@ -90,11 +94,13 @@ async fn decide(
                 buffer,
                 accepted,
                 url: redirect::request_url(head),
+                host,
             };
             Ok(Decision::Execute(execution, body.into()))
         }
         Verdict::Replay(replay) => {
-            let response = stored::replay(layer, replay.response, &accepted, buffer).await;
+            let response =
+                stored::replay(layer, replay.response, &accepted, host.as_ref(), buffer).await;
             response.map(Decision::Replay)
         }
     }
@@ -139,6 +145,7 @@ async fn claim(
     layer: &IdempotencyLayer,
     client: &Client,
     head: &request::Parts,
+    host: Option<&Host>,
     body: &Bytes,
     mut request: crate::Request,
 ) -> Result<Option<Attempt>, Problem> {
@@ -155,6 +162,15 @@ async fn claim(
             Ok(Some(
                 redirect.map_or(Attempt::Mismatch(first), Attempt::Replay),
             ))
+        }
+        Some(Attempt::Replay(first))
+            if first
+                .response
+                .as_ref()
+                .is_some_and(|it| Host::differs(host, it)) =>
+        {
+            let redirect = redirect::find(client, &request.message).await?;
+            Ok(Some(Attempt::Replay(redirect.unwrap_or(first))))
         }
         // Release 0.1.0 compares a form's raw bytes. The key is in use, so this cannot fail open.
         Some(Attempt::Mismatch(_)) if is_form => {
@@ -181,7 +197,14 @@ pub(super) async fn begin(
         return Ok(None);
     }
     let mut is_in_flight = false;
-    let attempt = client.begin_with(request, |_| is_in_flight = true).await;
+    let mut attempt = client.begin_with(request, |_| is_in_flight = true).await;
+    // The retention of an unverified event is ours, so it must adapt to the server.
+    if layer.webhook.is_some()
+        && let Some(limit) = attempt.as_ref().err().and_then(webhook::retention_limit)
+    {
+        let request = request.clone().retention(limit);
+        attempt = client.begin_with(&request, |_| is_in_flight = true).await;
+    }
     layer.breaker.record(&attempt);
     match attempt {
         Err(failure) if layer.fail_open && !is_in_flight && may_fail_open(&failure) => {

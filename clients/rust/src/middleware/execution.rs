@@ -2,6 +2,7 @@
 
 use super::buffer::{Buffer, next_chunk};
 use super::claimed::State;
+use super::host::Host;
 use super::problem::{
     IN_FLIGHT, LOST, MISMATCH, NOT_STORED, Problem, RESPONSE_GONE, UPSTREAM_FAILED,
 };
@@ -32,6 +33,7 @@ pub(super) struct Execution {
     /// The request's `Accept-Encoding`.
     pub(super) accepted: Vec<String>,
     pub(super) url: String,
+    pub(super) host: Option<Host>,
 }
 
 /// The result of completing a claim.
@@ -58,7 +60,9 @@ impl Execution {
             mut buffer,
             accepted,
             url,
+            host,
         } = self;
+        let host = host.as_ref();
         let work = AssertUnwindSafe(async {
             let (head, body) = handler.await?.into_parts();
             Ok((head, fill(&mut buffer, body, layer.max_response).await))
@@ -127,11 +131,12 @@ impl Execution {
             abandon(layer, claim, State { no_effect, ..state }, &reason).await;
             if no_effect && matches!(head.status.as_u16(), 307 | 308) {
                 let retention = layer.response_retention;
-                redirect::store(&client, handle.message(), &url, &head, retention).await;
+                redirect::store(&client, handle.message(), &url, host, &head, retention).await;
             }
             return Ok(Response::from_parts(head, resume(&client, start, overflow)));
         }
         let record = stored::record(layer, &head, overflow.is_none().then_some(&start));
+        let record = record.map(|record| Host::mark(host, record));
         let is_oversized = overflow.is_some();
         let body = resume(&client, start, overflow);
         let problem = match complete(layer, &client, claim, state, record).await {
@@ -153,7 +158,7 @@ impl Execution {
                 layer.report(LOST.kind, Some("another attempt completed the key first"));
                 let replaying = async {
                     let buffer = Buffer::new(&layer.memory, 0)?;
-                    stored::replay(layer, replay.response, &accepted, buffer).await
+                    stored::replay(layer, replay.response, &accepted, host, buffer).await
                 };
                 return Ok(replaying
                     .await

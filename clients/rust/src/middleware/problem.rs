@@ -47,6 +47,8 @@ mod kinds {
         "The outcome of an earlier request with this key is unknown and must be resolved by an operator. Do not retry with a new key.");
     pub const RESPONSE_GONE: Problem = Problem::new("response-gone", Status::CONFLICT, "Response no longer kept",
         "The request with this key was processed, but its response is no longer available.");
+    pub const OTHER_HOST: Problem = Problem::new("other-host", Status::CONFLICT, "Request processed on another host",
+        "The request with this key was processed on another host name, and only that host returns its response. Retry there; do not use a new key, which would repeat the work.");
     pub const LOST: Problem = Problem::new("lost", Status::CONFLICT, "Claim lost",
         "Another attempt took over the request before its result was stored. Retry with the same key.").retryable();
     pub const NOT_STORED: Problem = Problem::new("not-stored", Status::SERVICE_UNAVAILABLE, "Result not stored yet",

@@ -3,6 +3,7 @@
 //! That URL binds the key to another operation, so a retry of the first request is a mismatch. The
 //! redirect is therefore stored under a key of its own, and leads the retry to its replay.
 
+use super::host::Host;
 use super::identity::{hex_digest, target};
 use crate::proto;
 use crate::{Attempt, Client, Effect, Failure, Policy, Request};
@@ -60,21 +61,29 @@ fn derived(message: &proto::ClaimRequest) -> Request {
     request.on_lease_over(Policy::TakeOver)
 }
 
-/// Stores a routing redirect that changes the operation. If this fails, retries get 422.
+/// Stores a routing redirect that changes the operation, or the `host` to which the response is
+/// bound. If this fails, retries get 422 or 409.
 pub(super) async fn store(
     client: &Client,
     message: &proto::ClaimRequest,
     url: &str,
+    host: Option<&Host>,
     response: &response::Parts,
     retention: Option<Duration>,
 ) {
     let client = client.with_load_shedding(false);
-    if endpoints(url, response).is_some_and(|(a, b)| (a.path(), a.query()) != (b.path(), b.query()))
+    let leads_away = |(a, b): (Url, Url)| {
+        (a.path(), a.query()) != (b.path(), b.query())
+            || host.is_some() && (a.host(), a.port()) != (b.host(), b.port())
+    };
+    if endpoints(url, response).is_some_and(leads_away)
         && let Ok(Attempt::Claimed(mut claim)) = client.begin(&derived(message)).await
     {
         let stored = crate::Response::new(response.status.as_u16().into(), Vec::new())
             .header(LOCATION.as_str(), response.headers[LOCATION].as_bytes());
-        let _ = claim.complete(Some(stored), retention).await;
+        let _ = claim
+            .complete(Some(Host::mark(host, stored)), retention)
+            .await;
     }
 }
 

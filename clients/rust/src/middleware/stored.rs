@@ -2,7 +2,8 @@
 
 use super::IdempotencyLayer;
 use super::buffer::Buffer;
-use super::problem::{Problem, RESPONSE_GONE, UNAVAILABLE};
+use super::host::{self, Host};
+use super::problem::{OTHER_HOST, Problem, RESPONSE_GONE, UNAVAILABLE};
 use crate::internal::headers::{remove_hop_by_hop, remove_if, tokens};
 use crate::proto;
 use axum::body::{Body, Bytes};
@@ -19,7 +20,10 @@ const MAX_DECODED: usize = 32 << 20;
 fn keep_replayable(headers: &mut HeaderMap) {
     remove_hop_by_hop(headers);
     remove_if(headers, |name| {
-        matches!(name, "content-length" | "date" | "set-cookie" | REPLAYED)
+        matches!(
+            name,
+            "content-length" | "date" | "set-cookie" | REPLAYED | host::DIGEST
+        )
     });
 }
 
@@ -48,9 +52,15 @@ pub(super) async fn replay(
     layer: &IdempotencyLayer,
     stored: Option<proto::StoredResponse>,
     accepted: &[String],
+    host: Option<&Host>,
     mut buffer: Buffer,
 ) -> Result<Response<Body>, Problem> {
     let stored = stored.ok_or(RESPONSE_GONE)?;
+    if Host::differs(host, &stored) {
+        return Err(
+            OTHER_HOST.caused_by("the key was completed with another Host or X-Forwarded-Host")
+        );
+    }
     let mut response = if let (0, Some((_, restore))) = (stored.status, &layer.reference) {
         let reference =
             serde_json::from_slice(&stored.body).map_err(|error| RESPONSE_GONE.caused_by(error))?;

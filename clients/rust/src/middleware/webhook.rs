@@ -10,7 +10,7 @@ use super::execution::{abandon, abandon_unresolved, fill, resume, subject};
 use super::identity::{self, HASHED_SCOPE, MAX_NAME, hex_digest};
 use super::problem::{EVENT_ID_MISSING, LOST, MISCONFIGURED, NOT_STORED, Problem};
 use super::{Claimed, IdempotencyLayer, stored, uploads};
-use crate::{Claim, Completion, FailureKind, Policy, proto};
+use crate::{Claim, Completion, Failure, Policy, proto};
 use axum::body::{Body, Bytes};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, request};
 use std::sync::Arc;
@@ -167,17 +167,26 @@ impl Webhook {
                     response.headers.clear();
                 }
                 Err(failure)
-                    if failure.kind == FailureKind::Invalid && retention > UNVERIFIED_RETENTION =>
+                    if let Some(limit) = retention_limit(&failure)
+                        && limit < retention =>
                 {
-                    let cause =
-                        format!("event IDs expire earlier than the route's retention: {failure}");
+                    let cause = format!(
+                        "event IDs expire earlier than the route's retention: {failure}; raise \
+                         the server's max-retention, or lower the route's retention="
+                    );
                     layer.report(MISCONFIGURED.kind, Some(&cause));
-                    retention = UNVERIFIED_RETENTION.max(retention / 2);
+                    retention = limit;
                 }
                 Err(failure) => return layer.report(NOT_STORED.kind, Some(&failure.to_string())),
             }
         }
     }
+}
+
+/// The maximum that the server named when it refused a retention. Only the message has it.
+pub(super) fn retention_limit(failure: &Failure) -> Option<Duration> {
+    let (_, range) = failure.message.split_once("retention must be 1 s to ")?;
+    Some(Duration::from_secs(range.split(' ').next()?.parse().ok()?))
 }
 
 /// False without a digest, as for an event that version 0.3.0 or an operator stored.
