@@ -331,7 +331,7 @@ activate() { # directory, package or nothing
 # Makes a request to this instance with the application's settings, and prints the exit code. The lease and the lock delay are
 # the client libraries' defaults. A claim is completed, so that it raises no alert.
 try() { # claim or lock
-    case $1 in claim) set -- once --retention 1s ;; lock) set -- lock --lock-delay 0s ;; esac
+    case $1 in claim) set -- once --retention 1s ;; lock) set -- lock --lease 30s --lock-delay 0s ;; esac
     settings=$work/application/claimlock.toml
     # The application's URL for this host, unless it uses a load balancer.
     endpoint=$(grep -s "^endpoint" "$settings" | tr '", ' "[\n*]" | grep -F "${url%:*}:" | head -n 1)
