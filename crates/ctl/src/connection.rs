@@ -8,6 +8,7 @@ use claimlock_client::{Client, Failure, FailureKind};
 use clap::Args;
 
 use super::Error;
+use crate::terminal::humanize;
 use claimlock_common::settings::{ClientArgs, ClientSettings};
 
 /// Time allowed at exit for background releases and abandons.
@@ -21,28 +22,33 @@ pub(super) struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
+    fn load(&self) -> Result<ClientSettings, Error> {
+        humanize::repeat_in_commands(self.args.connection_flags());
+        Ok(self.args.load()?)
+    }
+
     /// Builds a client from flags, environment and configuration file. It connects lazily.
     pub(super) fn client(&self) -> Result<Client, Error> {
-        Ok(self.args.load()?.client()?)
+        Ok(self.load()?.client()?)
     }
 
     pub(super) fn call_timeout(&self) -> Result<Duration, Error> {
-        Ok(self.args.load()?.call_timeout)
+        Ok(self.load()?.call_timeout)
     }
 
     pub(super) fn endpoint(&self) -> Result<String, Error> {
-        Ok(self.args.load()?.endpoint)
+        Ok(self.load()?.endpoint)
     }
 
     pub(super) fn tenant(&self) -> Result<String, Error> {
-        Ok(self.args.load()?.tenant)
+        Ok(self.load()?.tenant)
     }
 
     /// Builds a client that ignores the configured tenant, for cross-tenant requests.
     pub(super) fn client_without_tenant(&self) -> Result<Client, Error> {
         let settings = ClientSettings {
             tenant: String::new(),
-            ..self.args.load()?
+            ..self.load()?
         };
         Ok(settings.client()?)
     }

@@ -10,7 +10,7 @@ use claimlock_client::{Client, Settings, TlsFiles};
 use clap::Args;
 use http::Uri;
 
-use super::file::ConfigFile;
+use super::file::{CONFIG, ConfigFile};
 use super::flags::{Flags, Topics};
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
@@ -200,6 +200,23 @@ impl ClientArgs {
     pub fn explicit_tenant(&self) -> Option<&str> {
         let tenant = self.flags.0.get(TENANT.name)?;
         (tenant.origin == Origin::Flag && !tenant.text.is_empty()).then_some(&tenant.text)
+    }
+
+    /// The flags on the command line that select the server and the caller, except for a token.
+    pub fn connection_flags(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let settings = [
+            CONFIG,
+            ENDPOINT,
+            CREDENTIAL_FILE,
+            CA_FILE,
+            CERT_FILE,
+            KEY_FILE,
+            INSECURE,
+        ];
+        settings.into_iter().filter_map(|setting| {
+            let value = self.flags.0.get(setting.name)?;
+            (value.origin == Origin::Flag).then_some((setting.name, value.text.as_str()))
+        })
     }
 
     /// Loads the settings from all sources. Later calls return the same, because a file may be a pipe.

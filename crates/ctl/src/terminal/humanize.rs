@@ -22,10 +22,25 @@ pub fn shell_word(text: &str) -> String {
     quoted.into_owned()
 }
 
+static CONNECTION_FLAGS: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// Adds this process's connection flags to every [`command`], which could otherwise change a claim on another server.
+pub(crate) fn repeat_in_commands<'a>(flags: impl Iterator<Item = (&'static str, &'a str)>) {
+    CONNECTION_FLAGS.get_or_init(|| flags.map(flag).collect());
+}
+
+fn flag((name, value): (&str, &str)) -> String {
+    format!(" --{name}={}", shell_word(value))
+}
+
 /// Builds a command for the user to paste. Put it last in a message, so that no text runs into it.
 pub(crate) fn command(subcommand: &str, name: Option<&str>, flags: &[(&str, &str)]) -> String {
-    let flag = |(flag, value): &(&str, &str)| format!(" --{flag}={}", shell_word(value));
-    let flags = String::from_iter(flags.iter().map(flag));
+    let connection = CONNECTION_FLAGS.get().cloned();
+    let flags = String::from_iter(
+        connection
+            .into_iter()
+            .chain(flags.iter().copied().map(flag)),
+    );
     match name {
         None => format!("claimlock {subcommand}{flags}"),
         Some(name) if name.starts_with('-') => {

@@ -141,6 +141,20 @@ async fn arguments_are_the_fingerprint() {
 }
 
 #[tokio::test]
+async fn hint_acts_on_the_server_that_printed_it() {
+    let ((_default, sh), (other, _)) = (setup().await, setup().await);
+    let once = format!("once k --endpoint http://{}", other.service.grpc);
+    sh.prints(0, "once k -- echo a", "a\n").await;
+    sh.prints(0, &format!("{once} -- echo a"), "a\n").await;
+    let hint = sh.exits(65, &format!("{once} -- echo b")).await.stderr;
+    let command = hint.trim_end().split_once("run: claimlock ").unwrap().1;
+    sh.exits(0, &format!("{} --yes", command.replace('\'', "")))
+        .await;
+    sh.prints(0, &format!("{once} -- echo b"), "b\n").await;
+    sh.exits(65, "once k -- echo b").await;
+}
+
+#[tokio::test]
 async fn concurrent_run_fails_or_waits() {
     let (f, sh) = setup().await;
     let (first, _) = start_job(&sh, "once job --holder node-a -- sh wait").await;
