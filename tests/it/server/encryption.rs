@@ -128,6 +128,12 @@ async fn query_is_compared_but_not_stored(backend: Backend) {
         assert!(forms.iter().all(|(_, other)| *other != stored));
         forms.push((key, stored));
     }
+    let sh = crate::support::shell::Shell::new(f.service.grpc);
+    for (typed, key) in [(SENT, "plain"), (&forms[2].1, "new")] {
+        let listed = sh.run("claims ls -o json --operation", &[typed]).await;
+        assert_eq!(listed.json()["key"], key, "{listed:?}");
+        assert_eq!(listed.stderr.contains("?hmac:HASH"), typed == SENT);
+    }
     for (key, stored) in forms {
         f.call(request(key, SENT, b"1")).await.claimed();
         for (operation, body, shown) in [(SENT, b"2", SENT), ("POST /orders?a", b"1", &stored)] {

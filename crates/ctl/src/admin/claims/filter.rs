@@ -1,6 +1,7 @@
 //! The flags that select claims.
 
 use std::collections::BTreeMap;
+use std::sync::Once;
 use std::time::Duration;
 
 use claimlock_client::proto::ListUncertainClaimsRequest;
@@ -56,6 +57,7 @@ impl Filter {
 
     /// Keeps the claims that match, and returns how many more the console would find.
     pub(super) fn apply(&self, claims: &mut Vec<Claim>) -> usize {
+        self.note_keyed_queries(claims);
         let keys = self.key.as_deref().map(search::key_forms);
         claims.retain(|claim| {
             let mut routes = self.route.iter().chain(&self.operation);
@@ -71,6 +73,23 @@ impl Filter {
                 && self.scope.iter().all(|typed| *typed == info.scope)
         });
         similar - claims.len()
+    }
+
+    /// Only the server can compute a keyed hash, so an empty result would mislead.
+    fn note_keyed_queries(&self, claims: &[Claim]) {
+        static NOTED: Once = Once::new();
+        let is_keyed = |operation: &str| operation.contains("?hmac:");
+        let mut typed = self.route.iter().chain(&self.operation);
+        if typed.any(|it| it.contains('?') && !is_keyed(it))
+            && claims.iter().any(|claim| is_keyed(&claim.info.operation))
+        {
+            NOTED.call_once(|| {
+                note(
+                    "with encryption, a query matches only as it is displayed, ?hmac:HASH; \
+                     use that, or --route without the query",
+                );
+            });
+        }
     }
 }
 
