@@ -142,7 +142,7 @@ async fn another_host_is_verified_by_default() {
         (remote(""), "PGREQUIRESSL=1", ADVICE),
         (remote("sslrootcert=$OTHER/ca.pem"), "", ADVICE),
         (other_name, "", ADVICE),
-        (format!("{}?hostaddr=0.0.0.0", plain.tcp_url()), "", ADVICE),
+        (format!("{}?hostaddr=0.0.0.0", plain.tcp_url()), "", "verified by default: enable TLS"),
         (remote("sslrootcert=$OWN/ca.pem"), "", ""),
         (remote("ssl=true"), "PGSSLROOTCERT=ca.pem", ""),
         (remote(""), "SSL_CERT_FILE=ca.pem", ""),

@@ -278,9 +278,9 @@ impl Connector {
                 });
                 open(second).await
             }
-            (Err(ConnectError::Tls(cause)), None) if self.verifies_by_default => Err(
-                ConnectError::Tls(format!("{cause}; {}", tls::DEFAULT_ADVICE)),
-            ),
+            (Err(ConnectError::Tls(cause)), None) if self.verifies_by_default => {
+                Err(ConnectError::Tls(tls::with_default_advice(&cause)))
+            }
             (Err(ConnectError::Driver(error)), Some(second))
                 if error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) =>
             {

@@ -18,10 +18,14 @@ use verifier::{Trust, Verifier};
 /// The TLS connector. Cheap to clone.
 pub(super) type Tls = MakeRustlsConnect;
 
-/// What to do if the verification that no `sslmode` asked for fails.
-pub(super) const DEFAULT_ADVICE: &str = "a PostgreSQL server on another host is verified by \
-    default: add sslrootcert=FILE with its CA to the URL, or opt out with sslmode=require (not \
-    verified) or sslmode=disable (not encrypted)";
+/// Adds the way out to the `cause` of a failed verification that no `sslmode` asked for.
+pub(super) fn with_default_advice(cause: &str) -> String {
+    let fix = match cause.contains("does not support TLS") {
+        true => "enable TLS on it, or add sslmode=disable to the URL",
+        false => "add sslrootcert=FILE with its CA to the URL, or sslmode=require to only encrypt",
+    };
+    format!("{cause}; a PostgreSQL server on another host is verified by default: {fix}")
+}
 
 /// What a connection to a host crosses, in order of increasing exposure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,6 +184,11 @@ pub(super) fn explain(error: &rustls::Error) -> Option<&'static str> {
     Some(match error {
         InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "the server certificate is not signed by a CA in sslrootcert"
+        }
+        InvalidCertificate(CertificateError::Other(other))
+            if other.to_string().contains("CaUsedAsEndEntity") =>
+        {
+            "the server certificate is self-signed, and is not in sslrootcert"
         }
         InvalidCertificate(
             CertificateError::UnsupportedSignatureAlgorithmContext { .. }
