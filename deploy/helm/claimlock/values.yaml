@@ -112,10 +112,11 @@ config:
 listenAddress: 0.0.0.0
 
 drain:
-  # Time to keep serving after SIGTERM, until the pod has left every load balancer. Not used on the embedded store.
-  delaySeconds: 5
+  # Time to keep serving after SIGTERM, until the pod has left every load balancer and DNS cache. Not used on the embedded store.
+  # Default: 30, or two thirds of graceSeconds if that is less.
+  delaySeconds: null
   # Maximum time from SIGTERM to exit, including the delay. The pod's grace period is 5 s longer.
-  graceSeconds: 20
+  graceSeconds: 45
 
 # The HTTP port serves gRPC health in plaintext, even with TLS enabled.
 startupProbe:

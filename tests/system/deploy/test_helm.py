@@ -149,7 +149,7 @@ def test_the_values_and_secret_of_init_work(namespace, chart, certificates, tmp_
         secret.write_text(secret.read_text().replace(url, local_url))
         values = (directory / "kubernetes/values.yaml").read_text().replace("stores.test", "127.0.0.1")
         namespace.kubectl("create", "-f", secret)
-        install(namespace, chart, values=values, insecure=False)
+        install(namespace, chart, "drain.delaySeconds=0", values=values, insecure=False)
         assert namespace.get("prometheusrule", "claimlock")
         assert namespace.get("servicemonitor", "claimlock")
         run(os.environ["CLAIMLOCK_BIN"], "renew-certificate", directory, "--host", "127.0.0.1")
@@ -193,7 +193,7 @@ def test_the_documented_production_values_work(namespace, chart, certificates, t
             f"ledger.url=postgres://claimlock@127.0.0.1:{postgres_port}/claimlock",
             "redis.clientCertSecret.name=claimlock-redis",
             "ledger.clientCertSecret.name=claimlock-postgres",
-            "tls.clientCaSecret.name=claimlock-tls,cli.tokenSecretName=doctor",
+            "tls.clientCaSecret.name=claimlock-tls,cli.tokenSecretName=doctor,drain.delaySeconds=5",
             values=values,
             insecure=False,
         )
@@ -388,6 +388,14 @@ def test_a_config_typo_spares_old_pods(namespace, chart, previous, request, tmp_
     assert (rollback.returncode, namespace.get("deployment", "claimlock")["spec"]) == (0, spec), rollback.stderr
 
 
+@pytest.mark.parametrize(
+    ("setting", "delay"), [(REDIS, 30), ("drain.graceSeconds=21", 14), ("drain.delaySeconds=0", 0)]
+)
+def test_a_stopping_pod_outlasts_the_dns_cache(namespace, chart, setting, delay):
+    manifests = namespace.helm("template", chart, f"--set=insecure=true,{REDIS},{setting}").stdout
+    assert re.search(rf"name: CLAIMLOCK_DRAIN_DELAY\s+value: {delay}s", manifests)
+
+
 def placement(namespace):
     pod = namespace.get("deployment", "claimlock")["spec"]["template"]["spec"]
     return pod.get("topologySpreadConstraints"), pod.get("affinity")
@@ -477,7 +485,7 @@ def test_upgrades_keep_the_autoscaled_count(namespace, chart, released, mode, se
         (["tls.clientCaSecret.name=ca"], "tls.certSecret"),
         (["auth.credentialsSecret.name=file", "auth.serviceAccounts.enabled=true"], "only one"),
         (["cli.tokenSecretName=token"], "auth.credentialsSecret"),
-        (["drain.delaySeconds=30"], "drain.graceSeconds"),
+        (["drain.delaySeconds=45"], "drain.graceSeconds"),
         (["config.ledger-url=postgres://db"], "ledger.url"),
         (["extraEnv[0].name=CLAIMLOCK_LEDGER_URL"], "ledger.url"),
         (["networkPolicy.enabled=true", "metrics.serviceMonitor.enabled=true"], "networkPolicy.monitoring"),

@@ -56,7 +56,7 @@ def test_a_rolling_update_outlasts_the_dns_cache(namespace, redis_url, waits):
     def resolve():
         return set(socket.gethostbyname_ex(f"claimlock-headless.{namespace.name}.svc.cluster.local.")[2])
 
-    install(namespace, f"--set=redis.url={redis_url}")
+    install(namespace, f"--set=redis.url={redis_url},drain.delaySeconds=0")
     if not waits:
         namespace.kubectl("patch", "deployment/claimlock", '--patch={"spec": {"minReadySeconds": 0}}')
     assert len(resolve()) == 2

@@ -48,7 +48,7 @@ def failed_node(namespace, pods):
 
 
 # The longest pause allowed to a stub, in seconds.
-BOUNDS = {rolling_update: 2, drain: 15, kill: 15, frozen_pod: 15, failed_node: 15}
+BOUNDS = {rolling_update: 2, drain: 2, kill: 15, frozen_pod: 15, failed_node: 15}
 
 
 def connected_processes(node):

@@ -131,7 +131,9 @@ scheduler's own. It spreads over zones by anti-affinity, because a node that lac
 {{- if include "claimlock.embedded" . -}}
 {{- $_ := set $env "CLAIMLOCK_DATA_DIR" "/var/lib/claimlock" -}}
 {{- else -}}
-{{- $_ := set $env "CLAIMLOCK_DRAIN_DELAY" (printf "%ds" (int $v.drain.delaySeconds)) -}}
+{{- /* A drain does not wait for minReadySeconds, so an evicted pod must itself outlast the cached DNS answers that have it. */ -}}
+{{- $delay := kindIs "invalid" $v.drain.delaySeconds | ternary (div (mul $v.drain.graceSeconds 2) 3 | min 30) $v.drain.delaySeconds -}}
+{{- $_ := set $env "CLAIMLOCK_DRAIN_DELAY" (printf "%ds" (int $delay)) -}}
 {{- end -}}
 {{- with $v.redis.url }}{{ $_ := set $env "CLAIMLOCK_REDIS_URL" . }}{{ end -}}
 {{- with $v.ledger.url }}{{ $_ := set $env "CLAIMLOCK_LEDGER_URL" . }}{{ end -}}
