@@ -15,7 +15,7 @@ from support import ROOT, attempt, daemon, once, redis, run, wait_until_ready
 CACHE = ROOT / "target/images"
 TARGETS = ["slim", "embedded"]
 CARGO = ["--env=CARGO_HOME=/usr/local/cargo", "--env=CARGO_INCREMENTAL=0", "--env=CARGO_PROFILE_DEV_DEBUG=0"]
-OPT_OUTS = ["--env=CLAIMLOCK_INSECURE=true", "--env=CLAIMLOCK_NO_CREDENTIALS=true"]
+OPT_OUTS = ["CLAIMLOCK_INSECURE", "CLAIMLOCK_NO_CREDENTIALS"]
 LOOPBACK = ["--env=CLAIMLOCK_GRPC_ADDR=127.0.0.1:0", "--env=CLAIMLOCK_HTTP_ADDR=127.0.0.1:0"]
 
 
@@ -92,16 +92,21 @@ def test_the_defaults_require_tls_and_authentication(buildah, image):
     settings = config(buildah, image)
     assert settings["User"] == "65532:65532"
     assert set(settings["ExposedPorts"]) == {"7420/tcp", "7421/tcp"}
-    command = [container(buildah, image), "--", "/claimlock"]
-    for options in [[], *zip(OPT_OUTS)]:
-        refused = attempt(*buildah, "run", *options, *command, "config")
+    root = Path(run(*buildah, "mount", container(buildah, image)).strip())
+
+    def start(*arguments, **variables):
+        # Not `buildah run`, which can lose the output of a command that exits at once.
+        env = dict(variable.split("=", 1) for variable in settings["Env"]) | variables
+        return attempt("chroot", root, *settings["Entrypoint"], *arguments, env=env, timeout=60)
+
+    for variables in [{}, *({name: "true"} for name in OPT_OUTS)]:
+        refused = start(*settings["Cmd"], **variables)
         assert (refused.returncode, "claimlock init" in refused.stderr) == (2, True), refused.stderr
-    assert "claimlock init" in attempt(*buildah, "run", *command, *settings["Cmd"], timeout=60).stderr
     # A command that opens no port needs no opt-out.
-    assert "ledger-url is not set" in attempt(*buildah, "run", *command, "migrate").stderr
+    assert "ledger-url is not set" in start("migrate").stderr
     # PostgreSQL's certificate is verified with these by default.
-    assert Path(run(*buildah, "mount", command[0]).strip(), "etc/ssl/certs/ca-certificates.crt").stat().st_size
-    effective = run(*buildah, "run", *OPT_OUTS, *command, "config", "--strict")
+    assert (root / "etc/ssl/certs/ca-certificates.crt").stat().st_size
+    effective = start("config", "--strict", **dict.fromkeys(OPT_OUTS, "true")).stdout
     assert 'grpc-addr = "0.0.0.0:7420"' in effective
     assert 'http-addr = "0.0.0.0:7421"' in effective
 
