@@ -27,7 +27,7 @@ def shell(server: Service, tmp_path: Path) -> Callable[[str], str]:
         (tmp_path / name).symlink_to(ROOT / name)
     if not INSTALL:
         (tmp_path / "node_modules").symlink_to(ROOT / "clients/typescript/node_modules")
-    python = "/usr/bin" if INSTALL else Path(sys.executable).parent
+    python = Path(sys.base_prefix, "bin") if INSTALL else Path(sys.executable).parent
     environment = os.environ | {"PATH": f"{python}:{os.environ['PATH']}", "CLAIMLOCK_ENDPOINT": server.endpoint}
     environment["CGO_ENABLED"] = "0"  # Reuses the other tests' build of gRPC.
 
