@@ -221,7 +221,7 @@
       with: {of: c, effect: NONE}
       ok: {outcome: abandoned}
     - direct: Claim
-      with: {key: k, claimToken: somebody-elses-1, lease: 0.9s}
+      with: {key: k, claimToken: somebody-elses-1, lease: 0.9s, onLeaseOver: LEASE_OVER_POLICY_TAKE_OVER}
       ok: {claimed: {$present: true}}
     # The new holder's lease expires, because nothing renews it.
     - direct: GetClaim
@@ -248,7 +248,7 @@
 - name: claim is valid after a long wait
   steps:
     - direct: Claim
-      with: {key: k, claimToken: somebody-elses-1, lease: 3s}
+      with: {key: k, claimToken: somebody-elses-1, lease: 3s, onLeaseOver: LEASE_OVER_POLICY_TAKE_OVER}
       ok: {claimed: {$present: true}}
     - do: begin
       with: {as: c, key: k, leaseMs: 2000, waitMs: 20000}
