@@ -282,7 +282,7 @@ impl Once {
             loss,
             interrupted,
         } = running.await;
-        // A job that is told to stop often exits with 0, however much of its work is left.
+        // After a stop signal, a job often exits with 0, however much of its work is left.
         let ended = match signals.stop_signal() {
             Some(signal) if interrupted && ended.exit_code() == 0 => Termination::Stopped(signal),
             _ => ended,
