@@ -30,6 +30,6 @@ if shop.VARIANT in ("resumable", "resend", "baseline-function"):
 def checkout(key: str) -> int:
     cart = {"cents": shop.CENTS}
     return client.idempotent(
-        claimlock.Request(key, json=cart),
+        claimlock.Request(key, json=cart, on_lease_over="take_over"),
         lambda claim: function.run(claim, calls, cart) if function else place_order(claim),
     ).value

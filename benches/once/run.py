@@ -62,11 +62,11 @@ def milliseconds(work: Callable[..., object], *arguments: object) -> float:
 
 
 def request_time(handler: Callable[[Claim], object]) -> float:
-    return milliseconds(client.idempotent, Request(uuid4().hex), handler)
+    return milliseconds(client.idempotent, Request(uuid4().hex, on_lease_over="take_over"), handler)
 
 
 def handler_time(handler: Callable[[Claim], object]) -> float:
-    return client.idempotent(Request(uuid4().hex), partial(milliseconds, handler)).value
+    return client.idempotent(Request(uuid4().hex, on_lease_over="take_over"), partial(milliseconds, handler)).value
 
 
 def report(name: str, baseline: str, pairs: list[list[float]]) -> None:
@@ -81,7 +81,10 @@ with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, t
     with start_claimlock() as server, Claimlock(server.endpoint) as client, psycopg.connect(url, autocommit=True) as db:
         db.execute(TABLES)
         pairs = [
-            [client.idempotent(Request(uuid4().hex), partial(timed, db, work)).value for work in (once, hand_written)]
+            [
+                client.idempotent(Request(uuid4().hex, on_lease_over="take_over"), partial(timed, db, work)).value
+                for work in (once, hand_written)
+            ]
             for _ in range(TRANSACTIONS)
         ]
         report("once", "hand-written", pairs)

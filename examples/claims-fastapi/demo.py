@@ -48,7 +48,7 @@ def run(url: str) -> None:
     print("and yet Claimlock keeps no patient's name")
     with Claimlock() as client:
         body = json.dumps(claim_for(reference))
-        kept = client.begin(ClaimRequest(key, scope="st-mary", operation="POST /claims", json_body=body))
+        kept = client.begin(ClaimRequest(key, scope="st-mary", operation="POST /claims", json_body=body, on_lease_over="take_over"))
     assert isinstance(kept, Replay), kept
     assert kept.response is not None
     assert PATIENT.encode() not in kept.response.body

@@ -76,5 +76,5 @@ with calls, Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
         if retry == "no-retry":
             db.execute("DELETE FROM queue WHERE key = %s", row)
         with suppress(InFlight, LeaseLost):
-            client.idempotent(Request(row[0], lease=1), handler)
+            client.idempotent(Request(row[0], lease=1, on_lease_over="take_over"), handler)
             db.execute("DELETE FROM queue WHERE key = %s", row)

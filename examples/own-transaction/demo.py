@@ -35,14 +35,14 @@ def run(client: Claimlock, db: psycopg.Connection) -> None:
     assert payments(db) == [("order-1001", 4200)]
 
     print("so is one whose payer dies right after its COMMIT")
-    attempt = client.begin(Request("order-1002", operation="pay", json={"cents": 500}, lease=1))
+    attempt = client.begin(Request("order-1002", operation="pay", json={"cents": 500}, lease=1, on_lease_over="take_over"))
     assert isinstance(attempt, Claimed), attempt
     with db.transaction():
         db.execute("INSERT INTO payments VALUES ('order-1002', 500)")
         db.execute("SELECT claimlock.complete('default', '', 'order-1002', %s, 201)", (attempt.claim.token,))
     # Nobody renews the claim any more, or tells the service that it is completed.
     attempt.claim.leave()
-    later = client.begin(Request("order-1002", operation="pay", json={"cents": 500}, wait=30))
+    later = client.begin(Request("order-1002", operation="pay", json={"cents": 500}, wait=30, on_lease_over="take_over"))
     assert isinstance(later, Replay), later
     assert payments(db) == [("order-1001", 4200), ("order-1002", 500)]
 

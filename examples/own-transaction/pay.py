@@ -38,7 +38,7 @@ def pay(client: Claimlock, db: psycopg.Connection, order: str, cents: int) -> Do
             return paid(row[0])
         return response
 
-    return client.idempotent(Request(order, operation="pay", json={"cents": cents}), work)
+    return client.idempotent(Request(order, operation="pay", json={"cents": cents}, on_lease_over="take_over"), work)
 
 
 if __name__ == "__main__":

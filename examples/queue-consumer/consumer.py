@@ -60,7 +60,7 @@ class Consumer:
     def _take(self, message_id: str, order_id: str) -> None:
         try:
             # The order's own id, not that of the message: who put it into the queue may have done so twice.
-            request = Request(order_id, scope="shipments", lease=LEASE, retention=7 * 86_400)
+            request = Request(order_id, scope="shipments", lease=LEASE, retention=7 * 86_400, on_lease_over="take_over")
             self._client.idempotent(request, lambda claim: self.ship(order_id, claim))
         except ClaimlockError as error:
             # Another consumer is at it, or nobody knows: not acknowledged, it comes again.

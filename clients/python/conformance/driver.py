@@ -111,7 +111,7 @@ def request_of(command: Command) -> Request:
         retention=seconds(command, "retentionMs"),
         response_retention=seconds(command, "responseRetentionMs"),
         wait=seconds(command, "waitMs") or 0.0,
-        on_lease_over=claimlock.OnLeaseOver(command.get("onLeaseOver", "TAKE_OVER")),
+        on_lease_over=command.get("onLeaseOver"),
         end_on_close=command.get("endOnClose", False),
     )
 

@@ -340,7 +340,7 @@ class TestApplication:
 
         @app.post("/")
         def work() -> None:
-            claimlock_client.idempotent(claimlock.Request(name + "-inner"), declined)
+            claimlock_client.idempotent(claimlock.Request(name + "-inner", on_lease_over="take_over"), declined)
 
         first, second = twice(TestClient(app, raise_server_exceptions=False))
         assert (first.status_code, second.status_code) == (500, 409)
@@ -358,7 +358,9 @@ class TestApplication:
 
         client = TestClient(app, raise_server_exceptions=False)
         assert client.post("/", headers={"Idempotency-Key": "k"}).status_code == 500
-        attempt = claimlock_client.begin(Claiming("k", scope=name, operation="POST /", body=b""))
+        attempt = claimlock_client.begin(
+            Claiming("k", scope=name, operation="POST /", body=b"", on_lease_over="take_over")
+        )
         assert isinstance(attempt, outcome.Claimed)
         assert (attempt.claim.taken_over, attempt.claim.checkpoint) == (True, b"half-way")
         attempt.claim.abandon()
@@ -500,7 +502,9 @@ def test_operation_is_the_raw_path(claimlock_client: Claimlock, options: dict[st
     )
     client = TestClient(Starlette(routes=[Mount("/api", inner)]))
     assert client.post("/api/a%2Fb?c=%20d", headers={"Idempotency-Key": "k"}).text == "done"
-    attempt = claimlock_client.begin(Claiming("k", scope=name, operation="POST /api/a%2Fb?c=%20d", body=b""))
+    attempt = claimlock_client.begin(
+        Claiming("k", scope=name, operation="POST /api/a%2Fb?c=%20d", body=b"", on_lease_over="take_over")
+    )
     assert isinstance(attempt, outcome.Replay)
 
 

@@ -14,7 +14,7 @@ from claimlock.v1 import coordination_pb2 as pb
 from .conftest import eventually
 
 NEW_CALLS = {
-    "claim": lambda client, key: client.begin(Request(key)),
+    "claim": lambda client, key: client.begin(Request(key, on_lease_over="take_over")),
     "lock": lambda client, key: client.lock(key),
     "raw": lambda client, key: client.claim(pb.ClaimRequest(key=key)),
 }
@@ -24,7 +24,7 @@ NEW_CALLS = {
 @pytest.mark.parametrize("kind", NEW_CALLS)
 def test_renewal_overtakes_burst(claimlock_service, name, monkeypatch, kind, pipeline) -> None:
     async def burst() -> None:
-        claim = (await client.as_async().begin(Request(name))).claim
+        claim = (await client.as_async().begin(Request(name, on_lease_over="take_over"))).claim
         call = connection.sender.call
         monkeypatch.setattr(connection.sender, "call", lambda method, *args: sent.append(method) or call(method, *args))
         connection.runtime.pause()

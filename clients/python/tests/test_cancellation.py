@@ -39,7 +39,7 @@ def test_cancellation_leaks_no_grant(
         async def take(number: int) -> object:
             if number % 2:
                 return await async_claimlock_client.lock(f"{name}-{number}")
-            return await async_claimlock_client.begin(Request(f"{name}-{number}"))
+            return await async_claimlock_client.begin(Request(f"{name}-{number}", on_lease_over="take_over"))
 
         for number in range(20):
             taking = asyncio.ensure_future(take(number))
@@ -56,7 +56,7 @@ def test_cancellation_leaks_no_grant(
         if number % 2:
             eventually(lambda number=number: is_free(claimlock_client, f"{name}-{number}"))  # type: ignore[misc]
         else:
-            attempt = claimlock_client.begin(Request(f"{name}-{number}", wait=20))
+            attempt = claimlock_client.begin(Request(f"{name}-{number}", wait=20, on_lease_over="take_over"))
             assert isinstance(attempt, outcome.Claimed)
             # A cancelled call never started its work, so this is not a takeover.
             assert not (attempt.claim.taken_over and number in cancelled)
@@ -75,7 +75,7 @@ def test_release_outlives_caller_loop(claimlock_service: Service, claimlock_clie
 
 
 def test_gc_releases_handles(claimlock_client: Claimlock, name: str) -> None:
-    attempt = claimlock_client.begin(Request(name))
+    attempt = claimlock_client.begin(Request(name, on_lease_over="take_over"))
     lock = claimlock_client.lock(name)
     lost = lock.lost
     cycle: list[object] = [attempt, lock]
@@ -84,7 +84,7 @@ def test_gc_releases_handles(claimlock_client: Claimlock, name: str) -> None:
     gc.collect()
     eventually(lambda: is_free(claimlock_client, name))
     assert not lost.is_set()
-    again = claimlock_client.begin(Request(name, wait=20))
+    again = claimlock_client.begin(Request(name, wait=20, on_lease_over="take_over"))
     assert isinstance(again, outcome.Claimed)
     assert again.claim.taken_over
 

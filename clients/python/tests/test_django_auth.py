@@ -325,7 +325,11 @@ def test_failed_commit(post: Any, claimlock_client: Claimlock, name: str, kind: 
         return len(runs)
 
     def view(request: Any) -> Any:
-        call = claimlock.idempotent(name, client=claimlock_client)(work) if kind == "function" else work
+        call = (
+            claimlock.idempotent(name, client=claimlock_client, on_lease_over="take_over")(work)
+            if kind == "function"
+            else work
+        )
         return JsonResponse(call(), safe=False)
 
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
@@ -339,7 +343,7 @@ def test_failed_commit(post: Any, claimlock_client: Claimlock, name: str, kind: 
 
 @pytest.mark.parametrize(("end", "count"), [("commit", 1), ("savepoint", 2), ("failing hook", 1), ("close", 1)])
 def test_function_in_atomic(docs: Any, claimlock_client: Claimlock, name: str, end: str, count: int) -> None:
-    once = claimlock.idempotent(name, wait=60, lease=120, client=claimlock_client)
+    once = claimlock.idempotent(name, wait=60, lease=120, client=claimlock_client, on_lease_over="take_over")
     work = once(lambda amount: runs.append(User.objects.update(last_name="")) or len(runs))
     with suppress(ZeroDivisionError), transaction.atomic(), transaction.atomic():
         transaction.on_commit(lambda: 1 / (end != "failing hook"))

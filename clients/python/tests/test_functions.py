@@ -25,7 +25,7 @@ from claimlock.testing import Service
 
 
 def test_annotations_may_name_undefined_types(claimlock_client: Claimlock, name: str) -> None:
-    @idempotent(name + "-{order}", client=claimlock_client)
+    @idempotent(name + "-{order}", client=claimlock_client, on_lease_over="take_over")
     @locked(name + "-{order}", client=claimlock_client)
     def charge(order: OrderId) -> Receipt:  # noqa: F821
         return order
@@ -36,7 +36,7 @@ def test_annotations_may_name_undefined_types(claimlock_client: Claimlock, name:
 def test_runs_once_per_key(claimlock_client: Claimlock, name: str) -> None:
     runs = []
 
-    @idempotent(name + "-{order}", client=claimlock_client)
+    @idempotent(name + "-{order}", client=claimlock_client, on_lease_over="take_over")
     def charge(order: str, amount: int = 1, *, note: str = "") -> dict[str, int]:
         """Charges."""
         runs.append(order)
@@ -55,14 +55,19 @@ def test_custom_fingerprint(claimlock_client: Claimlock, name: str) -> None:
     class Order:
         number = 7
 
-    @idempotent(lambda order: f"{name}-{order.number}", client=claimlock_client)
+    @idempotent(lambda order: f"{name}-{order.number}", client=claimlock_client, on_lease_over="take_over")
     def plain(order: Order) -> int:
         return 1
 
     with pytest.raises(TypeError, match="fingerprint="):
         plain(Order())
 
-    @idempotent(lambda order: f"{name}-{order.number}", fingerprint=lambda order: order.number, client=claimlock_client)
+    @idempotent(
+        lambda order: f"{name}-{order.number}",
+        fingerprint=lambda order: order.number,
+        client=claimlock_client,
+        on_lease_over="take_over",
+    )
     def chosen(order: Order) -> int:
         return 1
 
@@ -73,7 +78,7 @@ def test_decorated_method(claimlock_client: Claimlock, name: str) -> None:
     class Payments:
         runs = 0
 
-        @idempotent("{order}", scope="{user}", operation="charge", client=claimlock_client)
+        @idempotent("{order}", scope="{user}", operation="charge", client=claimlock_client, on_lease_over="take_over")
         def charge(self, order: str, user: str) -> int:
             self.runs += 1
             return self.runs
@@ -84,7 +89,7 @@ def test_decorated_method(claimlock_client: Claimlock, name: str) -> None:
 
 
 def test_async_function_stays_async(async_claimlock_client: AsyncClaimlock, name: str) -> None:
-    @idempotent("{key}", wait=20, client=async_claimlock_client)
+    @idempotent("{key}", wait=20, client=async_claimlock_client, on_lease_over="take_over")
     async def work(key: str) -> list[str]:
         await asyncio.sleep(0.1)
         return [key]
@@ -98,7 +103,7 @@ def test_async_function_stays_async(async_claimlock_client: AsyncClaimlock, name
 
 
 def test_handle_injection(claimlock_client: Claimlock, name: str) -> None:
-    @idempotent("{key}", claim_as="claim", client=claimlock_client)
+    @idempotent("{key}", claim_as="claim", client=claimlock_client, on_lease_over="take_over")
     def work(key: str, claim: Claim | None = None) -> str:
         assert isinstance(claim, Claim)
         return claim.downstream_key("payment")
@@ -115,7 +120,7 @@ def test_handle_injection(claimlock_client: Claimlock, name: str) -> None:
 
 
 def test_async_handle_injection(claimlock_client: Claimlock, name: str) -> None:
-    @idempotent("{key}", claim_as="claim", client=claimlock_client)
+    @idempotent("{key}", claim_as="claim", client=claimlock_client, on_lease_over="take_over")
     async def work(key: str, claim: AsyncClaim | None = None) -> int:
         assert isinstance(claim, AsyncClaim)
         return claim.attempt
@@ -142,7 +147,7 @@ def test_locked_function_is_exclusive(claimlock_client: Claimlock, name: str) ->
 def test_no_effect_allows_retry(claimlock_client: Claimlock, name: str) -> None:
     attempts = []
 
-    @idempotent(name, claim_as="claim", client=claimlock_client)
+    @idempotent(name, claim_as="claim", client=claimlock_client, on_lease_over="take_over")
     def work(claim: Claim | None = None) -> int:
         assert claim is not None
         attempts.append((claim.attempt, claim.taken_over))
@@ -159,7 +164,9 @@ def test_no_effect_allows_retry(claimlock_client: Claimlock, name: str) -> None:
 def test_store_as_reference(claimlock_client: Claimlock, name: str) -> None:
     people = {7: object()}
 
-    @idempotent(name, store_as=lambda _: 7, restore=people.__getitem__, client=claimlock_client)
+    @idempotent(
+        name, store_as=lambda _: 7, restore=people.__getitem__, client=claimlock_client, on_lease_over="take_over"
+    )
     def work() -> object:
         return people[7]
 
@@ -174,20 +181,20 @@ def test_generators_are_refused() -> None:
         yield 1
 
     for function in (one, two):
-        for decorate in (idempotent("key"), locked("resource")):
+        for decorate in (idempotent("key", on_lease_over="take_over"), locked("resource")):
             with pytest.raises(TypeError, match=function.__name__):
                 decorate(function)  # type: ignore[arg-type]
 
 
 def test_unknown_parameter_names(claimlock_client: Claimlock) -> None:
-    @idempotent("{nothing}", client=claimlock_client)
+    @idempotent("{nothing}", client=claimlock_client, on_lease_over="take_over")
     def work(key: str, **more: str) -> int:
         return 1
 
     with pytest.raises(TypeError, match="'nothing'"):
         work("a")
     with pytest.raises(TypeError, match="'claim'"):
-        idempotent("key", claim_as="claim")(lambda: 1)
+        idempotent("key", claim_as="claim", on_lease_over="take_over")(lambda: 1)
     with pytest.raises(TypeError, match="work"):
         work()  # type: ignore[call-arg]
 

@@ -43,16 +43,16 @@ def test_runs_once_and_replays(claimlock_client: Claimlock, name: str) -> None:
         runs.append(claim.attempt)
         return {"order": 7, "pair": (1, 2), "none": None}
 
-    first = claimlock_client.idempotent(Request(name), work)
-    second = claimlock_client.idempotent(Request(name), work)
+    first = claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work)
+    second = claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work)
     assert runs == [1]
     assert (first.replayed, second.replayed) == (False, True)
     assert first.value == second.value == {"order": 7, "pair": [1, 2], "none": None}
 
 
 def test_none_result_runs_once(claimlock_client: Claimlock, name: str) -> None:
-    assert claimlock_client.idempotent(Request(name), lambda _: None).value is None
-    again = claimlock_client.idempotent(Request(name), lambda _: pytest.fail("it was done"))
+    assert claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: None).value is None
+    again = claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: pytest.fail("it was done"))
     assert again.replayed
     assert again.value is None
 
@@ -62,18 +62,21 @@ def test_store_as_reference(claimlock_client: Claimlock, name: str) -> None:
 
     def ask() -> outcome.Done[str]:
         return claimlock_client.idempotent(
-            Request(name), lambda _: "Anna", store_as=lambda _: 7, restore=lambda stored: people[stored]
+            Request(name, on_lease_over="take_over"),
+            lambda _: "Anna",
+            store_as=lambda _: 7,
+            restore=lambda stored: people[stored],
         )
 
     assert ask().value == ask().value == "Anna"
-    stored = claimlock_client.begin(Request(name))
+    stored = claimlock_client.begin(Request(name, on_lease_over="take_over"))
     assert isinstance(stored, outcome.Replay)
     assert stored.response is not None
     assert stored.response.body == b"7"
 
 
 def test_different_request_mismatches(claimlock_client: Claimlock, name: str) -> None:
-    request = Request(name, operation="charge", json={"a": 1, "b": [2]})
+    request = Request(name, operation="charge", json={"a": 1, "b": [2]}, on_lease_over="take_over")
     claimlock_client.idempotent(request, lambda _: 1)
     same = replace(request, json=None, json_body='{ "b":[2],\n"a":1 }')
     assert claimlock_client.idempotent(same, lambda _: 2).replayed
@@ -84,14 +87,14 @@ def test_different_request_mismatches(claimlock_client: Claimlock, name: str) ->
 
 
 def test_duplicate_fails_or_waits(claimlock_client: Claimlock, name: str) -> None:
-    claim = claimed(claimlock_client.begin(Request(name, holder="first")))
+    claim = claimed(claimlock_client.begin(Request(name, holder="first", on_lease_over="take_over")))
     with pytest.raises(InFlight) as refused:
-        claimlock_client.idempotent(Request(name), lambda _: 1)
+        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1)
     assert refused.value.holder == "first"
     assert refused.value.retry_after is not None
     assert 0 < refused.value.retry_after <= 30
     waited: list[outcome.Done[int]] = []
-    request = Request(name, wait=20)
+    request = Request(name, wait=20, on_lease_over="take_over")
     waiter = threading.Thread(target=lambda: waited.append(claimlock_client.idempotent(request, lambda _: 2)))
     waiter.start()
     time.sleep(0.3)
@@ -119,7 +122,7 @@ def test_no_effect_frees_innermost_claim(claimlock_client: Claimlock, name: str)
 
 def test_unstorable_result_error(claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(TypeError, match="store_as="):
-        claimlock_client.idempotent(Request(name), lambda _: object())
+        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: object())
 
 
 def test_async_work_on_sync_client(claimlock_client: Claimlock, name: str) -> None:
@@ -127,25 +130,25 @@ def test_async_work_on_sync_client(claimlock_client: Claimlock, name: str) -> No
         return 1
 
     with pytest.raises(TypeError, match="AsyncClaimlock"):
-        claimlock_client.idempotent(Request(name), work)
+        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work)
 
 
 def test_gone_result_is_not_rerun(claimlock_client: Claimlock, name: str) -> None:
-    claimed(claimlock_client.begin(Request(name))).complete()
+    claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))).complete()
     with pytest.raises(ResponseGone):
-        claimlock_client.idempotent(Request(name), lambda _: pytest.fail("it was done"))
+        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: pytest.fail("it was done"))
 
 
 def test_lost_claim_error_has_result(claimlock_service: Service, name: str) -> None:
     with Claimlock(claimlock_service.endpoint) as client:
 
         def work(claim: Claim) -> int:
-            other = claimed(client.begin(Request(name, token=claim.token)))
+            other = claimed(client.begin(Request(name, token=claim.token, on_lease_over="take_over")))
             other.abandon(Effect.NONE)
             return 5
 
         with pytest.raises(LeaseLost) as lost:
-            client.idempotent(Request(name), work)
+            client.idempotent(Request(name, on_lease_over="take_over"), work)
     assert lost.value.loss.reason is LossReason.RELEASED
     assert lost.value.response is not None
     assert lost.value.response.body == b"5"
@@ -171,7 +174,7 @@ def test_unstored_result_keeps_claim(
             return 5
 
         with contextlib.ExitStack() as hurry, pytest.raises(NotStored) as told:
-            client.idempotent(Request(name, lease=60), work)
+            client.idempotent(Request(name, lease=60, on_lease_over="take_over"), work)
         assert told.value.response is not None
         assert told.value.response.body == b"5"
         proxy.pass_on()
@@ -179,36 +182,36 @@ def test_unstored_result_keeps_claim(
         client.close(timeout=30)
         assert "Complete" in asked
         assert "Abandon" not in asked
-        assert isinstance(claimlock_client.begin(Request(name)), outcome.Replay)
+        assert isinstance(claimlock_client.begin(Request(name, on_lease_over="take_over")), outcome.Replay)
 
 
 def test_json_and_body_are_exclusive(claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(ValueError, match=r"json.*body"):
-        claimlock_client.begin(Request(name, json=1, body=b"1"))
+        claimlock_client.begin(Request(name, json=1, body=b"1", on_lease_over="take_over"))
 
 
 def test_invalid_key_names_field(claimlock_client: Claimlock) -> None:
     with pytest.raises(Invalid) as refused:
-        claimlock_client.begin(Request(""))
+        claimlock_client.begin(Request("", on_lease_over="take_over"))
     assert refused.value.reason == "INVALID_FIELD"
     assert [violation.field for violation in refused.value.violations] == ["key"]
     assert refused.value.nothing_happened
 
 
 def test_unsettled_block_abandons(claimlock_client: Claimlock, name: str) -> None:
-    with claimed(claimlock_client.begin(Request(name))):
+    with claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))):
         pass
-    with pytest.raises(NoEffect), claimed(claimlock_client.begin(Request(name))) as claim:
+    with pytest.raises(NoEffect), claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))) as claim:
         assert (claim.attempt, claim.taken_over) == (2, True)
         raise NoEffect
-    with claimed(claimlock_client.begin(Request(name))) as claim:
+    with claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))) as claim:
         assert claim.attempt == 3
         claim.complete()
 
 
 def test_fixed_tokens(claimlock_client: Claimlock, name: str) -> None:
     with fixed_tokens("token-of-this-test-1") as given:
-        claim = claimed(claimlock_client.begin(Request(name)))
+        claim = claimed(claimlock_client.begin(Request(name, on_lease_over="take_over")))
         assert claim.token == "token-of-this-test-1"
         lock = claimlock_client.lock(name)
         assert lock.token == given[1] == "fixed-token-0000000001"
@@ -224,7 +227,7 @@ def test_fifty_threads_share_a_client(claimlock_client: Claimlock, name: str) ->
     def ask(number: int) -> None:
         start.wait()
         for round_ in range(5):
-            request = Request(f"{name}-{round_}", wait=30)
+            request = Request(f"{name}-{round_}", wait=30, on_lease_over="take_over")
 
             def work(_: Claim) -> int:
                 runs.append(number)

@@ -24,7 +24,7 @@ from .test_leases import on_the_stream
 
 def test_data_survives_restart_and_crash(name: str) -> None:
     with start_claimlock() as service, Claimlock(service.endpoint, call_timeout=20) as client:
-        client.idempotent(Request(name), lambda _: 1)
+        client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1)
         for end in (service.stop, service.kill):
             time.sleep(1.5)
             addresses = service.grpc_addr, service.http_addr
@@ -32,7 +32,7 @@ def test_data_survives_restart_and_crash(name: str) -> None:
             assert service.pid is None
             service.start()
             assert (service.grpc_addr, service.http_addr) == addresses
-            assert client.idempotent(Request(name), lambda _: 2).replayed
+            assert client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 2).replayed
         with urllib.request.urlopen(f"http://{service.http_addr}/metrics", timeout=10) as answer:
             assert b"claimlock_build_info" in answer.read()
         folder = service._directory
@@ -83,13 +83,13 @@ def test_server_pause_and_resume(name: str) -> None:
 def test_server_tolerates_a_data_loss(name: str) -> None:
     flags = ["--record-data-loss=flush"]
     with start_claimlock(flags=flags) as service, Claimlock(service.endpoint, call_timeout=20) as client:
-        assert isinstance(client.begin(Request(name)), outcome.Claimed)
+        assert isinstance(client.begin(Request(name, on_lease_over="take_over")), outcome.Claimed)
     with (
         start_claimlock(flags=flags, environ={"CLAIMLOCK_REFUSE_CLAIMS_AFTER_DATA_LOSS": "true"}) as service,
         Claimlock(service.endpoint, call_timeout=20) as client,
         pytest.raises(CallFailed, match="data loss"),
     ):
-        client.begin(Request(name))
+        client.begin(Request(name, on_lease_over="take_over"))
 
 
 def test_server_ignores_environment(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
@@ -98,7 +98,7 @@ def test_server_ignores_environment(monkeypatch: pytest.MonkeyPatch, name: str) 
         start_claimlock(environ={"CLAIMLOCK_MAX_RESPONSE_BODY": "1KiB"}) as service,
         Claimlock(service.endpoint) as client,
     ):
-        assert isinstance(client.begin(Request(name)), outcome.Claimed)
+        assert isinstance(client.begin(Request(name, on_lease_over="take_over")), outcome.Claimed)
 
 
 def test_missing_binary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -267,11 +267,14 @@ def test_server_ends_with_a_killed_parent() -> None:
 def test_frozen_clock(claimlock_proxy: Proxy, name: str, package: str, freeze: str, year: int) -> None:
     frozen = getattr(pytest.importorskip(package), freeze)(datetime.datetime(year, 1, 1), tick=False)
     with Claimlock(claimlock_proxy.endpoint) as client, client.lock(name, lease=60) as lock, frozen:
-        first, retry = (client.idempotent(Request(name), lambda _: datetime.datetime.now()) for _ in range(2))
+        first, retry = (
+            client.idempotent(Request(name, on_lease_over="take_over"), lambda _: datetime.datetime.now())
+            for _ in range(2)
+        )
         assert (retry.value, retry.replayed) == (first.value, True)
         on_the_stream(client)
         claimlock_proxy.hold()
         with hurried(client), pytest.raises(CallFailed):
-            client.begin(Request(name))
+            client.begin(Request(name, on_lease_over="take_over"))
         claimlock_proxy.pass_on()
         assert not lock.lost.is_set()

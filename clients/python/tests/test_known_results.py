@@ -44,7 +44,7 @@ def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
 
 def replayed(client: Claimlock, name: str) -> Response | None:
     """The result of a retry that waits for the previous attempt to end."""
-    attempt = client.begin(Request(name, wait=30))
+    attempt = client.begin(Request(name, wait=30, on_lease_over="take_over"))
     assert isinstance(attempt, outcome.Replay), "the work would be done again"
     return attempt.response
 
@@ -60,7 +60,7 @@ def test_cancel_during_complete(claimlock_proxy: Proxy, claimlock_client: Claiml
             return 1
 
         async with AsyncClaimlock(claimlock_proxy.endpoint, call_timeout=60, pipeline=pipeline) as client:
-            charging = asyncio.ensure_future(client.idempotent(Request(name), charge))
+            charging = asyncio.ensure_future(client.idempotent(Request(name, on_lease_over="take_over"), charge))
             await charged.wait()
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(charging, 0.3)
@@ -77,7 +77,7 @@ def test_time_limit_before_complete(claimlock_client: Claimlock, name: str) -> N
         raise TimeIsUp
 
     with pytest.raises(TimeIsUp):
-        claimlock_client.idempotent(Request(name), lambda _: 1, store_as=store_as)
+        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1, store_as=store_as)
     assert replayed(claimlock_client, name) is None
 
 
@@ -92,7 +92,7 @@ def test_time_limit_during_complete(
             return 1
 
         with pytest.raises(TimeIsUp):
-            client.idempotent(Request(name), charge)
+            client.idempotent(Request(name, on_lease_over="take_over"), charge)
         claimlock_proxy.pass_on()
         response = replayed(claimlock_client, name)
         assert response is not None
@@ -117,13 +117,15 @@ def test_celery_limit_during_complete(
             charge()
         gc.collect()
         claimlock_proxy.pass_on()
-        attempt = claimlock_client.begin(Request(name, scope="charges", json={"args": [], "kwargs": {}}, wait=30))
+        attempt = claimlock_client.begin(
+            Request(name, scope="charges", json={"args": [], "kwargs": {}}, wait=30, on_lease_over="take_over")
+        )
         assert isinstance(attempt, outcome.Replay)
 
 
 def test_failed_complete_keeps_claim(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
-        with pytest.raises(CallFailed), claimed(client.begin(Request(name))) as claim:
+        with pytest.raises(CallFailed), claimed(client.begin(Request(name, on_lease_over="take_over"))) as claim:
             claimlock_proxy.cut()
             with hurried(client):
                 claim.complete(Response(201, (), b"receipt"))
@@ -133,13 +135,13 @@ def test_failed_complete_keeps_claim(claimlock_proxy: Proxy, claimlock_client: C
 
 def test_explicit_abandon_wins(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
-        with claimed(client.begin(Request(name))) as claim:
+        with claimed(client.begin(Request(name, on_lease_over="take_over"))) as claim:
             claimlock_proxy.cut()
             with hurried(client), pytest.raises(CallFailed):
                 claim.complete(Response(201, (), b"receipt"))
             claimlock_proxy.pass_on()
             claim.abandon()
-        assert claimed(claimlock_client.begin(Request(name))).taken_over
+        assert claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))).taken_over
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
@@ -147,7 +149,7 @@ def test_close_stores_pending_result(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = Claimlock(claimlock_proxy.endpoint)
-    claim = claimed(client.begin(Request(name)))
+    claim = claimed(client.begin(Request(name, on_lease_over="take_over")))
     claimlock_proxy.cut()
     with hurried(client):
         with pytest.raises(CallFailed):
@@ -170,7 +172,7 @@ def test_exit_keeps_pending_result(claimlock_service: Service, claimlock_client:
         from claimlock.testing import Proxy
         proxy = Proxy(endpoint.removeprefix("http://"))
         client = Claimlock(proxy.endpoint)
-        claim = client.begin(Request(name)).claim
+        claim = client.begin(Request(name, on_lease_over="take_over")).claim
         proxy.black_hole()
         client._core.connection().timeout = 2
         try:

@@ -33,7 +33,7 @@ def test_claims_and_locks_do_not_leak(claimlock_client: Claimlock, name: str) ->
     async def block(number: int, count: int) -> None:
         async def one(of: int) -> None:
             key = f"{name}-{number}-{of}"
-            await client.idempotent(Request(key, retention=60), work)
+            await client.idempotent(Request(key, retention=60, on_lease_over="take_over"), work)
             async with client.lock(key):
                 pass
 

@@ -28,18 +28,18 @@ def on_the_stream(client: Claimlock) -> None:
 
 def test_takeover_loses_claim(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
-        claim = claimed(client.begin(Request(name, lease=1.5)))
+        claim = claimed(client.begin(Request(name, lease=1.5, on_lease_over="take_over")))
         proxy.cut()
         assert claim.lost.wait(2.5)
         assert claim.lost.reason is LossReason.NOT_RENEWED
-        other = claimed(claimlock_client.begin(Request(name, wait=20)))
+        other = claimed(claimlock_client.begin(Request(name, wait=20, on_lease_over="take_over")))
         proxy.pass_on()
         eventually(lambda: claim.lost.reason is LossReason.TAKEN_OVER)
         other.abandon(Effect.NONE)
 
 
 def test_expired_claim_resumes(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
-    claim = claimed(client.begin(Request(name, lease=1.5)))
+    claim = claimed(client.begin(Request(name, lease=1.5, on_lease_over="take_over")))
     claimlock_proxy.cut()
     assert claim.lost.wait(2.5)
     claimlock_proxy.pass_on()

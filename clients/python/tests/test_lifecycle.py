@@ -31,9 +31,12 @@ def test_close_keeps_a_running_lock(claimlock_client: Claimlock, name: str) -> N
 def test_close_keeps_a_running_claim(claimlock_client: Claimlock, name: str) -> None:
     def work(claim: Any) -> None:
         claimlock_client.close(0.2)
-        assert isinstance(claimlock_client.begin(Request(name)), outcome.InFlight)
+        assert isinstance(claimlock_client.begin(Request(name, on_lease_over="take_over")), outcome.InFlight)
 
-    assert [claimlock_client.idempotent(Request(name), work).replayed for _ in range(2)] == [False, True]
+    assert [claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work).replayed for _ in range(2)] == [
+        False,
+        True,
+    ]
 
 
 _GEVENT = """

@@ -60,4 +60,4 @@ def test_middleware_sheds_at_once(claimlock_client: Claimlock, name: str, adapte
     limiter = claimlock_client._core.connection().transport.limiter
     limiter._active_until, limiter.wait = math.inf, None
     with pytest.raises(Unavailable, match="concurrency limit"):
-        asyncio.run(adapter(claimlock_client).begin(Request(name)))
+        asyncio.run(adapter(claimlock_client).begin(Request(name, on_lease_over="take_over")))

@@ -38,7 +38,7 @@ def test_unreachable_server_error(claimlock_proxy: Proxy, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint, call_timeout=1.5) as client:
         began = time.monotonic()
         with pytest.raises(Unavailable) as away:
-            client.begin(Request(name))
+            client.begin(Request(name, on_lease_over="take_over"))
         assert time.monotonic() - began < 3
         assert claimlock_proxy.endpoint in str(away.value)
         assert "CLAIMLOCK_ENDPOINT" in str(away.value)
@@ -48,7 +48,7 @@ def test_unreachable_server_error(claimlock_proxy: Proxy, name: str) -> None:
 def test_non_grpc_endpoint_error(claimlock_service: Service, name: str) -> None:
     with Claimlock(f"http://{claimlock_service.http_addr}", call_timeout=1) as client:
         with pytest.raises(ClaimlockError) as told:
-            client.begin(Request(name))
+            client.begin(Request(name, on_lease_over="take_over"))
     assert claimlock_service.http_addr in str(told.value)
 
 
@@ -96,10 +96,10 @@ def test_failed_lease_refresh_rolls_back(
 
         monkeypatch.setattr(sender, "call", call)
         with pytest.raises(QuotaExceeded) as refused:
-            client.begin(Request(name)) if what == "Claim" else client.lock(name)
+            client.begin(Request(name, on_lease_over="take_over")) if what == "Claim" else client.lock(name)
         assert not refused.value.nothing_happened
         if what == "Claim":
-            again = claimlock_client.begin(Request(name, wait=20))
+            again = claimlock_client.begin(Request(name, wait=20, on_lease_over="take_over"))
             assert isinstance(again, outcome.Claimed)
             assert not again.claim.taken_over
         else:
@@ -113,7 +113,7 @@ def test_waiters_do_not_block_holder(claimlock_service: Service, name: str) -> N
     async def main() -> None:
         async with AsyncClaimlock(claimlock_service.endpoint, call_timeout=60) as client:
             held = await client.lock(name)
-            attempt = await client.begin(Request(name))
+            attempt = await client.begin(Request(name, on_lease_over="take_over"))
             assert isinstance(attempt, outcome.Claimed)
             acquire = pb.AcquireLockRequest(resource=name, wait=duration_pb2.Duration(seconds=600))
             waiting = [asyncio.ensure_future(client.acquire_lock(acquire)) for _ in range(1100)]
@@ -130,7 +130,7 @@ def test_waiters_do_not_block_holder(claimlock_service: Service, name: str) -> N
 
 def test_oversized_message_fails_locally(client: Claimlock, name: str) -> None:
     with pytest.raises(Invalid, match="reference") as refused:
-        client.begin(Request(name, body=b"x" * (81 * 1024 * 1024)))
+        client.begin(Request(name, body=b"x" * (81 * 1024 * 1024), on_lease_over="take_over"))
     assert refused.value.reason == "TOO_LARGE"
 
 
@@ -140,8 +140,8 @@ def test_large_response_round_trip() -> None:
         Claimlock(service.endpoint, call_timeout=30) as client,
     ):
         body = bytes(range(256)) * (6 * 4096)
-        client.idempotent(Request("large"), lambda _: Response(200, (), body))
-        replayed = client.idempotent(Request("large"), lambda _: Response())
+        client.idempotent(Request("large", on_lease_over="take_over"), lambda _: Response(200, (), body))
+        replayed = client.idempotent(Request("large", on_lease_over="take_over"), lambda _: Response())
         assert replayed.value.body == body
 
 

@@ -102,7 +102,7 @@ def test_stream_polled_around_calls(client, claimlock_proxy, name) -> None:
     keep_alive = client._core.connection().keep_alive
     with client.lock(name, lease=6):
         eventually(lambda: keep_alive._state.name == "ACTIVE")
-        client.idempotent(Request(f"{name}-other"), lambda _: 1)
+        client.idempotent(Request(f"{name}-other", on_lease_over="take_over"), lambda _: 1)
         last = keep_alive._last_message_at
         eventually(lambda: keep_alive._last_message_at > last)
         assert keep_alive._number == 1

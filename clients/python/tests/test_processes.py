@@ -421,7 +421,7 @@ def test_exit_releases_silently(claimlock_service: Service, claimlock_client: Cl
     program = f"""
         client = Claimlock(endpoint)
         lock = client.lock(name)
-        claim = client.begin(Request(name)).claim
+        claim = client.begin(Request(name, on_lease_over="take_over")).claim
         how = {how!r}
         if how == "exit":
             sys.exit(0)

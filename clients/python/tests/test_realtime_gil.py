@@ -14,7 +14,7 @@ sys.setswitchinterval(0.0051)
 interval = sys.getswitchinterval()
 client = Claimlock(endpoint)
 held = [client.lock(f"{name}-{number}", lease=5) for number in range(16)]
-held += [client.begin(Request(f"{name}-{number}", lease=5)).claim for number in range(16)]
+held += [client.begin(Request(f"{name}-{number}", lease=5, on_lease_over="take_over")).claim for number in range(16)]
 until, lost = time.monotonic() + 8, threading.Event()
 
 def compute():

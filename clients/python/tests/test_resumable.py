@@ -54,7 +54,10 @@ def make_due(db, name):
 def interrupted(claimlock_client, db, name):
     """Leaves two functions of this name due, each with a charge."""
     for key in "ab":
-        with claimlock_client.begin(Request(name + key)).claim as claim, pytest.raises(CallPending):
+        with (
+            claimlock_client.begin(Request(name + key, on_lease_over="take_over")).claim as claim,
+            pytest.raises(CallPending),
+        ):
             Resumable(name, lambda steps, _: charge(steps, db) / 0).run(claim, db, None)
     make_due(db, name)
 
@@ -87,7 +90,7 @@ async def test_run_inside_a_transaction(claimlock_client, postgres, db, name, ki
     """``ATOMIC_REQUESTS`` wraps the view in ``atomic()``."""
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     async with asynccontextmanager(with_django)(postgres) as (atomic, _, _):
-        with claimlock_client.begin(Request(name)).claim as claim:
+        with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
             with pytest.raises((UsageError, CallPending), match=r"non_atomic.*TransactionTestCase|is not committed"):
                 with psycopg.connect(postgres) if kind == "psycopg" else atomic() as tx:
                     checkout = Resumable(name, lambda steps, _: steps.once(tx, "order", lambda _: 1))
@@ -109,7 +112,7 @@ async def test_parallel_steps(async_claimlock_client, postgres, name, message):
         return "another" in message and await charge(steps, db)
 
     db = await psycopg.AsyncConnection.connect(postgres, autocommit=True)
-    async with db, (await async_claimlock_client.begin(Request(name))).claim as claim:
+    async with db, (await async_claimlock_client.begin(Request(name, on_lease_over="take_over"))).claim as claim:
         with pytest.raises(CallPending, match=message):
             await Resumable(name, function).run(claim, db, None)
         released.set()
@@ -288,7 +291,7 @@ async def test_step_without_await(async_claimlock_client, postgres, name, form):
             await kept.pop()
 
     db, checkout = await psycopg.AsyncConnection.connect(postgres, autocommit=True), Resumable(name, function)
-    async with db, (await async_claimlock_client.begin(Request(name))).claim as claim:
+    async with db, (await async_claimlock_client.begin(Request(name, on_lease_over="take_over"))).claim as claim:
         for play in (lambda: checkout.run(claim, db, None), lambda: rehearse(checkout, None, interrupt=False)):
             with nullcontext() if "later" in form else pytest.raises(ClaimlockError, match="'order' was never awaited"):
                 await play()
@@ -328,7 +331,7 @@ def test_changed_result_class(claimlock_client, db, name, base, fields, strict, 
         return orders.append(getattr(charged, fields.split()[0]))
 
     charge_class, orders, checkout = define("cents"), None, Resumable(name, function, strict=strict)
-    with claimlock_client.begin(Request(name)).claim as claim, pytest.raises(CallPending):
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim, pytest.raises(CallPending):
         checkout.run(claim, db, None)
     charge_class, orders = define(fields), []
     results.encode(charge_class())  # Replaces the class that this process remembers, as a new process would.
@@ -351,7 +354,10 @@ def test_tenant_recipe(claimlock_client, postgres, db, name, is_control):
         exec(*BLOCKS["A resumable checkout"], names)
         exec(re.sub(".*set_config.*", "", recipe) if is_control else recipe, names)
         checkout = Resumable(name, names["place_order"])
-        with claimlock_client.begin(Request(name)).claim as claim, pytest.raises(CallPending):
+        with (
+            claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim,
+            pytest.raises(CallPending),
+        ):
             checkout.run(claim, db, {"tenant": "B", "id": 7, "cents": 4200})
         make_due(db, name)
         assert checkout.resume(db).finished == 1
@@ -366,5 +372,5 @@ def test_guide(claimlock_client, db, name):
     assert (bank.charge.call_count, names["insert_order"].call_count) == (1, 1)
     assert (rehearsal.steps, rehearsal.resumer_calls) == (["charge", "order"], [])
     bank.charge.return_value = {"paid": False}
-    with claimlock_client.begin(Request(name)).claim as claim:
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
         assert names["handler"](claim, 7, 4200) == {"declined": True}

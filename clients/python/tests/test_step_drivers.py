@@ -147,7 +147,7 @@ async def app(request, anyio_backend, postgres, db, claimlock_client, name, monk
 
     @asynccontextmanager
     async def attempt():
-        async with entered((await resolve(client.begin(Request(name)))).claim) as claim:
+        async with entered((await resolve(client.begin(Request(name, on_lease_over="take_over")))).claim) as claim:
             yield claim
 
     def work(tx):
@@ -314,7 +314,7 @@ async def test_callback_outlives_its_transaction(async_claimlock_client, db, sha
         await started.wait()
         raise TimeoutError
 
-    async with (await async_claimlock_client.begin(Request(name))).claim as claim:
+    async with (await async_claimlock_client.begin(Request(name, on_lease_over="take_over"))).claim as claim:
         with pytest.raises(TimeoutError):
             async with begin():
                 step = asyncio.create_task(claim.once(tx, "order", work))
@@ -372,7 +372,7 @@ async def test_asyncpg_sibling_fails(async_claimlock_client, postgres, db, name,
             steps.append(asyncio.ensure_future(claim.once(tx, "order", order)))
             await asyncio.gather(steps[-1], *siblings)
 
-    attempt = partial(async_claimlock_client.idempotent, Request(name, operation="order"))
+    attempt = partial(async_claimlock_client.idempotent, Request(name, operation="order", on_lease_over="take_over"))
     async with AsyncExitStack() as stack:
         if kind == "pooled":
             pool = await stack.enter_async_context(asyncpg.create_pool(postgres, min_size=1))
@@ -412,9 +412,9 @@ async def test_rollback_during_a_statement(async_claimlock_client, postgres, db,
     async with driver as (begin, engine, _):
         sqlalchemy.event.listen(engine.sync_engine, "before_cursor_execute", lambda *it: during in it[2] and sent.set())
         with pytest.raises(TimeoutError):
-            await async_claimlock_client.idempotent(Request(name, operation="order"), work)
+            await async_claimlock_client.idempotent(Request(name, operation="order", on_lease_over="take_over"), work)
         await asyncio.gather(*steps, return_exceptions=True)
-        await async_claimlock_client.idempotent(Request(name, operation="order"), work)
+        await async_claimlock_client.idempotent(Request(name, operation="order", on_lease_over="take_over"), work)
     assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 1
 
 
@@ -454,7 +454,10 @@ async def test_unobserved_django_writes(app, db, name, earlier, use, monkeypatch
     for _ in range(2):
         async with app.begin() as tx:
             uses[earlier]()
-            app.client.idempotent(Request(name, operation="order"), lambda _: runs.append((groups.get(), uses[use]())))
+            app.client.idempotent(
+                Request(name, operation="order", on_lease_over="take_over"),
+                lambda _: runs.append((groups.get(), uses[use]())),
+            )
             assert groups.exists()
             tx.set_rollback(True)
     assert len(runs) == 1 + (use in ("driver", "function"))
@@ -479,7 +482,7 @@ def test_fence_of_a_leader(claimlock_client, db, name, is_async):
 
 def test_unsupported_connections(claimlock_client, name):
     others = sqlite3.connect(":memory:"), django.db.connection, orm.Session(sqlalchemy.create_engine("sqlite://"))
-    with claimlock_client.begin(Request(name)).claim as claim:
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
         for tx in (*others, AsyncpgExecutor(None)):
             with pytest.raises(UsageError):
                 claim.once(tx, "order", pytest.fail)
@@ -488,7 +491,10 @@ def test_unsupported_connections(claimlock_client, name):
 def test_refusals(claimlock_client, db, name):
     with claimlock_client.lock(name, mode=LockMode.SHARED) as lock, pytest.raises(UsageError), db.transaction():
         lock.fence(db)
-    with claimlock_client.begin(Request(name)).claim as claim, claimlock_client.lock(name) as lock:
+    with (
+        claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim,
+        claimlock_client.lock(name) as lock,
+    ):
         with pytest.raises(UsageError, match="recover"):
             claim.call_once(db, "charge", run=pytest.fail, recover=None)
         with pytest.raises(UsageError), db.transaction():

@@ -88,7 +88,11 @@ def shop(anyio_backend, claimlock_client, db, name, kind, monkeypatch):
     is_async, run = kind.startswith("async"), Mock(return_value="paid")
 
     async def charge(source, in_thread=False, client=claimlock_client, wait=0, **options):
-        claim = (await resolve((client.as_async() if is_async else client).begin(Request(name, wait=wait)))).claim
+        claim = (
+            await resolve(
+                (client.as_async() if is_async else client).begin(Request(name, wait=wait, on_lease_over="take_over"))
+            )
+        ).claim
         async with entered(claim):
             call = partial(claim.call_once, source, "charge", run=run, recover=lambda _: NOT_FOUND, **options)
             return await resolve(asyncio.to_thread(call) if in_thread and not is_async else call())

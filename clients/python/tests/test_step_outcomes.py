@@ -115,13 +115,13 @@ def test_run_uses_the_claim(claimlock_client, db, name):
 
 @pytest.mark.parametrize("kind", ["direct", "decorator", "atomic"])
 def test_functions(claimlock_client, name, charge, kind):
-    @idempotent(name, claim_as="claim", client=claimlock_client)
+    @idempotent(name, claim_as="claim", client=claimlock_client, on_lease_over="take_over")
     def decorated(claim):
         django.db.connection.ensure_connection()
         return charge(claim)
 
     call = {
-        "direct": lambda: claimlock_client.idempotent(Request(name), charge).value,
+        "direct": lambda: claimlock_client.idempotent(Request(name, on_lease_over="take_over"), charge).value,
         "decorator": decorated,
         "atomic": django.db.transaction.atomic(decorated),
     }[kind]
@@ -164,14 +164,14 @@ def test_every_ending_is_uncertain(claimlock_client, db, name, ending):
         case "drop":
             del claim
             gc.collect()
-    assert isinstance(claimlock_client.begin(Request(name, wait=10)), outcome.Uncertain)
+    assert isinstance(claimlock_client.begin(Request(name, wait=10, on_lease_over="take_over")), outcome.Uncertain)
 
 
 def test_nested_no_effect_is_pending(claimlock_client, db, name):
     def nested_claim(reference):
-        claimlock_client.idempotent(Request(reference), Mock(side_effect=NoEffect))
+        claimlock_client.idempotent(Request(reference, on_lease_over="take_over"), Mock(side_effect=NoEffect))
 
-    with claimlock_client.begin(Request(name)).claim as claim:
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
         for step, run in (("claim", nested_claim), ("task", Mock(side_effect=Skipped))):
             with pytest.raises(CallPending):
                 claim.call_once(db, step, run=run, recover=pytest.fail)
@@ -182,9 +182,9 @@ def test_running_step_prevents_completion(claimlock_client, db, name):
         with pytest.raises(InFlight):
             claim.complete()
 
-    with claimlock_client.begin(Request(name)).claim as claim:
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
         claim.call_once(db, "charge", run=run, recover=pytest.fail)
-    assert claimlock_client.begin(Request(name)).claim.taken_over
+    assert claimlock_client.begin(Request(name, on_lease_over="take_over")).claim.taken_over
 
 
 def test_cancelled_call_is_recorded(async_claimlock_client, postgres, name):
@@ -192,7 +192,7 @@ def test_cancelled_call_is_recorded(async_claimlock_client, postgres, name):
         asyncio.current_task().cancel()
         return "paid"
 
-    @idempotent(name, claim_as="claim", fingerprint=None, client=async_claimlock_client)
+    @idempotent(name, claim_as="claim", fingerprint=None, client=async_claimlock_client, on_lease_over="take_over")
     async def charge(db, claim):
         with suppress(asyncio.CancelledError):
             return await asyncio.create_task(claim.call_once(db, "charge", run=run, recover=pytest.fail))

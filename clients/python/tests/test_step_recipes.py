@@ -64,7 +64,7 @@ def check_replies(claimlock_client, postgres, page, monkeypatch):
             monkeypatch.setattr(stripe, "StripeClient", partial(stripe_client, base_addresses={"api": url}))
             exec(*BLOCKS["Stripe"], page)
             page["charge"] = partial(page["charge"], customer="cus_1", payment_method="pm_1")
-        with claimlock_client.begin(Request(key)).claim as claim:
+        with claimlock_client.begin(Request(key, on_lease_over="take_over")).claim as claim:
             try:
                 return "ordered" if "order" in page["handler"](claim, 7, int(cents)) else "declined"
             except CallPending:
@@ -93,7 +93,7 @@ def test_checkout_and_resumer(claimlock_client, calls, name):
     with pytest.raises(UsageError, match="fail_open"):
         page["handler"](None, 1, 100)
     for _ in range(2):
-        with claimlock_client.begin(Request(name)).claim as claim:
+        with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
             assert page["handler"](claim, 1, 100) == {"order": 7}
     assert (bank.charge.call_count, insert.call_count) == (1, 1)
 
@@ -148,7 +148,7 @@ def test_unstorable_result(claimlock_client, calls, name, kind):
         def work(claim):
             return claim.call_once(calls, "charge", run=run, recover=lambda _: result)
 
-        return claimlock_client.idempotent(Request(name, operation="charge"), work).value
+        return claimlock_client.idempotent(Request(name, operation="charge", on_lease_over="take_over"), work).value
 
     for _ in ("run", "recover"):
         with pytest.raises(UsageError, match=f"has happened.*{kind}") as raised:
@@ -175,7 +175,7 @@ def test_retry_wrapper(claimlock_client, calls, name, around):
         claim.call_once(calls, "charge", run=charges.append, recover=lambda _: NOT_FOUND)
         return order(claim)
 
-    with claimlock_client.begin(Request(name)).claim as claim:
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
         if around == "once":
             assert checkout(claim, retry(order)) == 7
         else:

@@ -54,7 +54,10 @@ def test_routed_write_is_refused(claimlock_client, engines, db, name, routing, w
         "text": lambda tx: tx.connection({"bind": writer}).execute(with_query, {"key": name}),
         "bulk": lambda tx: tx.bulk_insert_mappings(Order, [{"key": name}]),
     }[write]
-    with claimlock_client.begin(Request(name)).claim as claim, routing_session(routing, reader, writer) as session:
+    with (
+        claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim,
+        routing_session(routing, reader, writer) as session,
+    ):
         if is_connected:
             session.connection({"bind": writer})
         with pytest.raises(UsageError, match="different connections"):
@@ -66,7 +69,10 @@ def test_control(claimlock_client, engines, db, name, monkeypatch):
     """Without the refusal, the write survives the loss of the record's connection, and the retry repeats it."""
     monkeypatch.setattr("claimlock._core.effects.routing_guard.SessionGuard.watch", lambda *_: None)
     for _ in range(2):
-        with claimlock_client.begin(Request(name)).claim as claim, routing_session("get_bind", *engines) as session:
+        with (
+            claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim,
+            routing_session("get_bind", *engines) as session,
+        ):
             claim.once(session, "order", lambda tx: tx.add(Order(key=name)))
             session.connection({"bind": engines[1]}).commit()
             session.connection().invalidate()
@@ -86,7 +92,7 @@ def test_other_engine_serves_reads_and_writes_outside_the_step(claimlock_client,
         tx.add(Order(key=name))
         return len(tx.query(Audit).filter_by(key=name).with_for_update().all())
 
-    with claimlock_client.begin(Request(name)).claim as claim:
+    with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim:
         with orm.Session(engines[0], binds={Order: engines[0], Audit: engines[1]}) as session, session.begin():
             session.add(Audit(key=name))
             assert claim.once(session, "order", work) == 1
@@ -103,7 +109,7 @@ def test_write_to_a_second_database(claimlock_client, engines, db, name, tmp_pat
         tx.add_all([Audit(key=name), Order(key=name)] if has_own_write else [Audit(key=name)])
 
     with (
-        claimlock_client.begin(Request(name)).claim as claim,
+        claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim,
         nullcontext() if has_own_write else pytest.raises(UsageError, match="different connections"),
         orm.Session(engines[0], binds={Order: engines[0], Audit: audit}) as session,
         session.begin(),

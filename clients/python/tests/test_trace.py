@@ -102,7 +102,7 @@ def test_server_span_is_a_child(name: str, pipeline: bool) -> None:
     with start_claimlock(environ=environ) as service, Claimlock(service.endpoint, pipeline=pipeline) as client:
         for _ in range(2):
             with tracer.start_as_current_span("caller") as span:
-                client.idempotent(Request(name), lambda _: 1)
+                client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1)
             # The encoding of Span.parent_span_id: field 4, with 8 bytes.
             parents.append(b"\x22\x08" + span.get_span_context().span_id.to_bytes(8, "big"))
         eventually(lambda: all(parent in exported for parent in parents))
@@ -165,7 +165,7 @@ def test_completion_is_a_loss_only_if_by_another(claimlock_client, name, recorde
         return response
 
     with tracer.start_as_current_span("holder"):
-        claim = claimlock_client.begin(Request(name)).claim
+        claim = claimlock_client.begin(Request(name, on_lease_over="take_over")).claim
     if is_own:
         monkeypatch.setattr(connection, "call", late)
         claim.complete()

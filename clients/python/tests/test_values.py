@@ -246,7 +246,9 @@ def test_variadic_and_optional_arguments(protect: Protect) -> None:
 
 
 def test_claim_as_any_parameter(claimlock_client: Claimlock, name: str) -> None:
-    work: Any = idempotent(name, claim_as="claim", client=claimlock_client)(lambda claim, n: claim.attempt + n)
+    work: Any = idempotent(name, claim_as="claim", client=claimlock_client, on_lease_over="take_over")(
+        lambda claim, n: claim.attempt + n
+    )
     assert work(2) == 3
 
 
@@ -265,13 +267,17 @@ def test_keys_and_scopes_must_be_ids(protect: Protect, name: str, role: str, tex
 def test_task_keys_of_0_1_0_replay(
     task: Protect, claimlock_client: Claimlock, name: str, amount: object, json: object
 ) -> None:
-    claimlock_client.idempotent(Request("k", scope=name, json=json), lambda _: Response(body=b'"old"'))
+    claimlock_client.idempotent(
+        Request("k", scope=name, json=json, on_lease_over="take_over"), lambda _: Response(body=b'"old"')
+    )
     assert task()(lambda amount: never())(amount) == "old"
 
 
 def test_json_tasks_keep_0_1_0_format(task: Protect, claimlock_client: Claimlock, name: str) -> None:
     task()(lambda order, amount, note="": {"b": 1, "a": 2})(7, amount=5)
-    replay = claimlock_client.begin(Request("k", scope=name, json={"args": [7], "kwargs": {"amount": 5}}))
+    replay = claimlock_client.begin(
+        Request("k", scope=name, json={"args": [7], "kwargs": {"amount": 5}}, on_lease_over="take_over")
+    )
     assert isinstance(replay, outcome.Replay)
     assert replay.response == Response(body=b'{"b": 1, "a": 2}')
 
@@ -291,7 +297,9 @@ def test_key_freed_during_legacy_lookup(
 
 
 def test_digest_is_stable() -> None:
-    request = with_digest(Request("k"), {"a": Money(Decimal(10)), "b": {"x", "y"}, 1: date(2025, 1, 1)}, "")
+    request = with_digest(
+        Request("k", on_lease_over="take_over"), {"a": Money(Decimal(10)), "b": {"x", "y"}, 1: date(2025, 1, 1)}, ""
+    )
     text = 'dict[["a",Money(dict[["amount",Decimal("1E+1")],["currency",Currency(1)]])],["b",set["x","y"]],'
     assert request.fingerprint == hashlib.sha256(f'{text}[1,date("2025-01-01")]]'.encode()).digest()
 
@@ -327,9 +335,11 @@ def test_unknown_named_tuple_replay(protect: Protect, monkeypatch: pytest.Monkey
 def test_flask_view_keeps_status(claimlock_client: Claimlock, name: str, view: Any, decorated: bool) -> None:
     app = flask.Flask(__name__)
     if decorated:
-        app.post("/")(idempotent(name, client=claimlock_client)(view))
+        app.post("/")(idempotent(name, client=claimlock_client, on_lease_over="take_over")(view))
     else:
-        app.post("/")(lambda: claimlock_client.idempotent(Request(name), lambda _: view()).value)
+        app.post("/")(
+            lambda: claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: view()).value
+        )
     first, replay = (app.test_client().post("/") for _ in range(2))
     assert (first.status_code, first.json) == (replay.status_code, replay.json) == (402, {"error": "declined"})
     assert first.headers == replay.headers
@@ -377,15 +387,15 @@ def test_generator_result_runs_once(claimlock_client: Claimlock, name: str) -> N
 
     for key, function in ((name, work), (f"{name}-lambda", lambda claim: work(claim))):
         with pytest.raises(TypeError, match="cannot be stored"):
-            claimlock_client.idempotent(Request(key), function)
+            claimlock_client.idempotent(Request(key, on_lease_over="take_over"), function)
         with pytest.raises(ResponseGone):
-            claimlock_client.idempotent(Request(key), never)
+            claimlock_client.idempotent(Request(key, on_lease_over="take_over"), never)
 
 
 def test_sync_work_on_async_client(claimlock_client: Claimlock, name: str) -> None:
     client: Any = claimlock_client.as_async()
     for work in (lambda _: 1, never):
-        assert asyncio.run(client.idempotent(Request(name), work)).value == 1
+        assert asyncio.run(client.idempotent(Request(name, on_lease_over="take_over"), work)).value == 1
 
 
 @pytest.mark.parametrize("policy", ["mark_uncertain", "markUncertain", "mark-uncertain"])
@@ -416,7 +426,7 @@ class Order(models.Model):
 with connection.schema_editor() as editor:
     editor.create_model(Order)
 
-@idempotent(sys.argv[2], client=Claimlock(sys.argv[1]))
+@idempotent(sys.argv[2], on_lease_over="take_over", client=Claimlock(sys.argv[1]))
 def pay(order):
     order.payments += 1
     order.save()

@@ -44,7 +44,7 @@ def typed_values(client: Claimlock) -> None:
         {date(2001, 2, 3): datetime(2001, 2, 3, 4, 5, 6, 7, UTC), 1: timedelta(days=1, microseconds=1)},
         [{1, 2}, frozenset("é"), range(3)],
     ]
-    replayed = idempotent("stored-values", client=client)(echo)(values)
+    replayed = idempotent("stored-values", client=client, on_lease_over="take_over")(echo)(values)
     assert repr(replayed) == repr(values), replayed
 
 

@@ -25,7 +25,7 @@ class Handler(BaseHTTPRequestHandler):
         with trace.get_tracer(__name__).start_as_current_span("GET /", propagate.extract(dict(self.headers))):
             try:
                 if name.startswith("claim"):
-                    client.idempotent(Request(name, wait=60), lambda _: work(name))
+                    client.idempotent(Request(name, wait=60, on_lease_over="take_over"), lambda _: work(name))
                 else:
                     with client.lock(name, wait=60):
                         work(name)

@@ -18,11 +18,12 @@ from ._core.client import Core
 from ._core.effect import Entry
 from ._core.idempotency.arguments import Call, Function
 from ._core.idempotency.arguments import Text as Text
+from ._core.idempotency.rules import required_policy
 from ._core.util import deferred
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .aio import AsyncClaimlock
 from .client import Claimlock
-from .request import Duration, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request
+from .request import Duration, LeaseOverPolicy, LockMode, LockRequest, Request
 from .settings import Settings
 
 __all__ = ["default_async_client", "default_client", "idempotent", "locked"]
@@ -78,7 +79,7 @@ def idempotent[**P, R](
     retention: Duration | None = None,
     response_retention: Duration | None = None,
     wait: Duration = 0.0,
-    on_lease_over: LeaseOverPolicy = OnLeaseOver.TAKE_OVER,
+    on_lease_over: LeaseOverPolicy | None = None,
     holder: str | None = None,
     store_as: Callable[[Any], object] | None = None,
     restore: Callable[[Any], Any] | None = None,
@@ -107,7 +108,7 @@ def idempotent[**P, R](
     Raises:
         TypeError: the function is a generator, or an option names a parameter that it does not have.
     """
-    policy = OnLeaseOver(on_lease_over)
+    policy = required_policy(on_lease_over)
     if not (fingerprint in (None, ARGUMENTS) or callable(fingerprint)):
         raise TypeError(f"fingerprint must be a function of the arguments or None, not {fingerprint!r}")
 

@@ -92,8 +92,8 @@ class Request:
     """How long the result is kept, if shorter than ``retention``."""
     wait: Duration = 0.0
     """How long to wait for an attempt that is in progress."""
-    on_lease_over: LeaseOverPolicy = OnLeaseOver.TAKE_OVER
-    """The policy if the lease expires before the claim is completed."""
+    on_lease_over: LeaseOverPolicy | None = None
+    """Required: the policy if the work fails, or the lease expires before the claim is completed."""
     end_on_close: bool = False
     """Ends the lease when the connection breaks, for fast takeover after a crash. A network failure can also trigger
     this while the process is still running."""
@@ -101,7 +101,8 @@ class Request:
     """Defaults to the client's tenant."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "on_lease_over", OnLeaseOver(self.on_lease_over))
+        if self.on_lease_over is not None:
+            object.__setattr__(self, "on_lease_over", OnLeaseOver(self.on_lease_over))
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from ..v1 import coordination_pb2 as pb
 from . import fixed_lock, runtime
 from .connection import Connection
 from .handles import ClaimCore, HandleRef, LockCore, release_of, rollback_request
+from .idempotency import rules
 from .lease import acquisition
 from .lease.acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
 from .lease.loss import lease_lost
@@ -115,6 +116,7 @@ class Core:
 
     async def begin(self, request: Request) -> outcome.Attempt[HandleRef[ClaimCore]]:
         """Requests a claim."""
+        rules.required_policy(request.on_lease_over)
         connection = self.connection()
         await connection.transport.pace()
         message = wire.claim_request(request)
