@@ -74,8 +74,11 @@ export interface ClaimRequest extends GrantOptions {
   fingerprint?: Uint8Array | undefined;
   /** How long the key is retained, in milliseconds. Default: 24 h. */
   retention?: number | undefined;
-  /** The policy if the lease expires before completion. Default: `takeOver`. */
-  onLeaseOver?: LeaseOverPolicyName | undefined;
+  /**
+   * What a retry does after a failure or crash whose effect is unknown. `markUncertain` rejects it until an operator
+   * resolves the claim. `takeOver` runs the work again, which must then be safe to repeat.
+   */
+  onLeaseOver: LeaseOverPolicyName;
 }
 
 /** The request passed to `Claimlock.idempotent`. */

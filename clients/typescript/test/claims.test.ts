@@ -31,7 +31,7 @@ describe("claims", () => {
   });
 
   const claimed = async (key: string, client_ = client, lease = 30_000): Promise<Claim> => {
-    const attempt = await client_.begin({ key, lease });
+    const attempt = await client_.begin({ key, onLeaseOver: "takeOver", lease });
     assert(attempt.outcome === "claimed");
     return attempt.claim;
   };
@@ -40,8 +40,8 @@ describe("claims", () => {
     const key = unique("key");
     let runs = 0;
     const work = () => ({ order: ++runs, at: new Date(0), nothing: undefined });
-    const first = await client.idempotent({ key, json: { amount: 100 } }, work);
-    const second = await client.idempotent({ key, json: { amount: 100 } }, work);
+    const first = await client.idempotent({ key, onLeaseOver: "takeOver", json: { amount: 100 } }, work);
+    const second = await client.idempotent({ key, onLeaseOver: "takeOver", json: { amount: 100 } }, work);
     // Both callers receive the JSON round trip of the value.
     const value = { order: 1, at: "1970-01-01T00:00:00.000Z" };
     assert.deepEqual(first, { value, replayed: false });
@@ -63,8 +63,10 @@ describe("claims", () => {
   ] as const) {
     it(`replays ${what}`, async () => {
       const key = unique("key");
-      const first = await client.idempotent<unknown>({ key }, () => value);
-      const second = await client.idempotent<unknown>({ key }, () => assert.fail("it is done"));
+      const first = await client.idempotent<unknown>({ key, onLeaseOver: "takeOver" }, () => value);
+      const second = await client.idempotent<unknown>({ key, onLeaseOver: "takeOver" }, () =>
+        assert.fail("it is done"),
+      );
       for (const { value: given } of [first, second]) {
         if (value instanceof StoredResponse) {
           assert(given instanceof StoredResponse);
@@ -81,11 +83,11 @@ describe("claims", () => {
     const people = new Map([[7, { name: "Anna", born: new Date(0) }]]);
     const find = (id: number) => people.get(id) ?? assert.fail(`${id}`);
     const ask = (work: () => { name: string; born: Date }) =>
-      client.idempotent({ key }, work, { storeAs: () => 7, restore: async (id) => find(id) });
+      client.idempotent({ key, onLeaseOver: "takeOver" }, work, { storeAs: () => 7, restore: async (id) => find(id) });
     assert.deepEqual(await ask(() => find(7)), { value: find(7), replayed: false });
     people.set(7, { name: "Anne", born: new Date(0) });
     assert.deepEqual(await ask(() => assert.fail("it is done")), { value: find(7), replayed: true });
-    const stored = await client.begin({ key });
+    const stored = await client.begin({ key, onLeaseOver: "takeOver" });
     assert(stored.outcome === "replay");
     assert.equal(stored.response?.text(), "7");
   });
@@ -94,7 +96,7 @@ describe("claims", () => {
     const key = unique("key");
     const bug = new Error("a bug");
     const reference = { storeAs: () => Promise.reject(bug), restore: () => 1 };
-    const error = await errorOf(client.idempotent({ key }, () => 1, reference));
+    const error = await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 1, reference));
     assert(error instanceof NotStored);
     assert.deepEqual([error.completed, error.result, error.cause], [true, 1, bug]);
   });
@@ -104,7 +106,7 @@ describe("claims", () => {
     ["a lock is lost", new LeaseLost("TAKEN_OVER", "a lock of its own")],
   ] as const) {
     it(`completes if ${what} during storeAs`, async () => {
-      const request = { key: unique("key"), lease: 2_000 };
+      const request = { key: unique("key"), lease: 2_000, onLeaseOver: "takeOver" } as const;
       const reference = { storeAs: () => Promise.reject(failure), restore: () => 1 };
       const error = await errorOf(client.idempotent(request, () => 1, reference));
       assert(error instanceof NotStored, error.stack);
@@ -115,7 +117,7 @@ describe("claims", () => {
   }
 
   it("reports a loss during storeAs", async () => {
-    const request = { key: unique("key"), token: unique("token-of-this-claim") };
+    const request = { key: unique("key"), token: unique("token-of-this-claim"), onLeaseOver: "takeOver" } as const;
     const storeAs = async () => {
       await client.abandon({ key: request.key, claimToken: request.token, effect: proto.AbandonEffect.NONE });
       throw new Error("a bug");
@@ -128,17 +130,20 @@ describe("claims", () => {
   it("a retry sees the earlier effect", async () => {
     const key = unique("key");
     const failed = new Error("a bug");
-    assert.equal(await errorOf(client.idempotent({ key }, () => Promise.reject(failed))), failed);
+    assert.equal(
+      await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => Promise.reject(failed))),
+      failed,
+    );
     const declined = new NoEffect("the card was declined");
-    const second = client.idempotent({ key }, (claim) => {
+    const second = client.idempotent({ key, onLeaseOver: "takeOver" }, (claim) => {
       assert.deepEqual([claim.attempt, claim.takenOver], [2, true]);
       throw declined;
     });
     assert.equal(await errorOf(second), declined);
 
     const other = unique("key");
-    await errorOf(client.idempotent({ key: other }, () => Promise.reject(declined)));
-    const { value } = await client.idempotent({ key: other }, (claim) => claim.takenOver);
+    await errorOf(client.idempotent({ key: other, onLeaseOver: "takeOver" }, () => Promise.reject(declined)));
+    const { value } = await client.idempotent({ key: other, onLeaseOver: "takeOver" }, (claim) => claim.takenOver);
     assert.equal(value, false);
   });
 
@@ -153,7 +158,7 @@ describe("claims", () => {
   it("reports finished work after a takeover", async () => {
     const key = unique("key");
     const error = await errorOf(
-      client.idempotent({ key, lease: 30_000 }, async (claim) => {
+      client.idempotent({ key, onLeaseOver: "takeOver", lease: 30_000 }, async (claim) => {
         // To the client, this looks like an operator action or an expired lease.
         await client.abandon({ key, claimToken: claim.token, effect: proto.AbandonEffect.NONE });
         return 1;
@@ -166,48 +171,53 @@ describe("claims", () => {
   it("completes an oversized result", async () => {
     const key = unique("key");
     const big = "x".repeat(2 << 20);
-    const error = await errorOf(client.idempotent({ key }, () => big));
+    const error = await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => big));
     assert(error instanceof NotStored, String(error));
     assert.deepEqual([error.completed, error.result], [true, big]);
     assert((error.cause as ClaimlockError).reason === "TOO_LARGE");
-    assert((await errorOf(client.idempotent({ key }, () => 2))) instanceof ResponseGone);
+    assert((await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 2))) instanceof ResponseGone);
   });
 
   it("completes a non-JSON result", async () => {
     const key = unique("key");
-    const error = await errorOf(client.idempotent({ key }, () => Symbol()));
+    const error = await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => Symbol()));
     assert(error instanceof NotStored);
-    assert((await errorOf(client.idempotent({ key }, () => 2))) instanceof ResponseGone);
+    assert((await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 2))) instanceof ResponseGone);
   });
 
   it("cancels before or during the work", async () => {
     const key = unique("key");
     const gone = AbortSignal.abort(new Error("hung up"));
-    const error = await errorOf(client.idempotent({ key, signal: gone }, () => assert.fail("nobody wants it")));
+    const error = await errorOf(
+      client.idempotent({ key, onLeaseOver: "takeOver", signal: gone }, () => assert.fail("nobody wants it")),
+    );
     assert(error instanceof Cancelled);
     assert.equal(error.name, "AbortError");
     assert.equal(error.nothingHappened, true);
 
     const giveUp = new AbortController();
-    const working = client.idempotent({ key, signal: giveUp.signal }, async (claim) => {
+    const working = client.idempotent({ key, onLeaseOver: "takeOver", signal: giveUp.signal }, async (claim) => {
       giveUp.abort(new Error("hung up"));
       throw await fired(claim.signal);
     });
     assert.equal((await errorOf(working)).message, "hung up");
     // The claim was abandoned in the background.
-    const { value } = await client.idempotent({ key, wait: 10_000 }, (claim) => claim.takenOver);
+    const { value } = await client.idempotent(
+      { key, onLeaseOver: "takeOver", wait: 10_000 },
+      (claim) => claim.takenOver,
+    );
     assert.equal(value, true);
   });
 
   it("stores a result despite an abort", async () => {
     const key = unique("key");
     const giveUp = new AbortController();
-    const done = await client.idempotent({ key, signal: giveUp.signal }, () => {
+    const done = await client.idempotent({ key, onLeaseOver: "takeOver", signal: giveUp.signal }, () => {
       giveUp.abort();
       return 1;
     });
     assert.deepEqual(done, { value: 1, replayed: false });
-    assert((await client.idempotent({ key }, () => 2)).replayed);
+    assert((await client.idempotent({ key, onLeaseOver: "takeOver" }, () => 2)).replayed);
   });
 
   it("abandons an unsettled claim", async () => {
@@ -219,7 +229,7 @@ describe("claims", () => {
     const next = await claimed(key);
     assert.deepEqual([next.attempt, next.takenOver], [2, true]);
     await next.complete();
-    assert((await errorOf(client.idempotent({ key }, () => 1))) instanceof ResponseGone);
+    assert((await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 1))) instanceof ResponseGone);
   });
 
   it("accepts custom and fixed tokens", async () => {
@@ -227,17 +237,17 @@ describe("claims", () => {
     using tokens = fixedTokens("claims-test");
     const claim = await claimed(key);
     assert.equal(claim.token, "claims-test-0000000000000001");
-    const again = await client.begin({ key, token: tokens.made[0] });
+    const again = await client.begin({ key, onLeaseOver: "takeOver", token: tokens.made[0] });
     assert(again.outcome === "claimed");
     assert.equal(again.claim.alreadyHeld, true);
     await claim.abandon("none");
-    const spent = await client.begin({ key, token: tokens.made[0] });
+    const spent = await client.begin({ key, onLeaseOver: "takeOver", token: tokens.made[0] });
     assert(spent.outcome === "lost");
     assert.equal(spent.loss.reason, "RELEASED");
   });
 
   it("explains an invalid request", async () => {
-    const bad = await errorOf(client.begin({ key: "line\nbreak" }));
+    const bad = await errorOf(client.begin({ key: "line\nbreak", onLeaseOver: "takeOver" }));
     assert(bad instanceof ClaimlockError);
     assert.deepEqual([bad.kind, bad.reason, bad.fields[0]?.field], ["INVALID", "INVALID_FIELD", "key"]);
     assert.equal(bad.nothingHappened, true);
@@ -247,7 +257,7 @@ describe("claims", () => {
       { key: "k", json: 1, body: "1" },
       { key: "k", timeout: 0 },
     ]) {
-      const error = await errorOf(client.begin(request));
+      const error = await errorOf(client.begin({ ...request, onLeaseOver: "takeOver" }));
       assert(error instanceof ClaimlockError && error.kind === "INVALID", String(error));
     }
   });

@@ -40,7 +40,7 @@ test("NoEffect frees only the inner claim", async () => {
 test("a resumable function accepts another copy's claim", async () => {
   const { Resumable }: typeof import("../src/effects.js") = await import(`${directory}/effects.js`);
   const database = { queryText: async () => JSON.stringify({ action: "replay", result: "7" }) };
-  const run = w.client.idempotent({ key: unique("key") }, (claim) =>
+  const run = w.client.idempotent({ key: unique("key"), onLeaseOver: "takeOver" }, (claim) =>
     new Resumable("f", noEffect).run(claim, database, 1),
   );
   assert.equal((await run).value, 7);

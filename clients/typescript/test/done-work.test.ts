@@ -27,7 +27,7 @@ describe("interrupted claims and locks", () => {
   };
 
   const isReplayed = async (key: string) => {
-    const attempt = await direct.begin({ key });
+    const attempt = await direct.begin({ key, onLeaseOver: "takeOver" });
     if (attempt.outcome === "claimed") {
       await attempt.claim.abandon("none");
       assert.fail("somebody may do again what is done");
@@ -44,7 +44,7 @@ describe("interrupted claims and locks", () => {
       await using client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
       const key = unique("key");
       const working = async () => {
-        await using claim = await claimed(client, { key });
+        await using claim = await claimed(client, { key, onLeaseOver: "takeOver" });
         proxy.hold();
         await claim.complete(new StoredResponse(0, "paid"), giveUp());
       };
@@ -59,7 +59,7 @@ describe("interrupted claims and locks", () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
     const key = unique("key");
-    const claim = await claimed(client, { key });
+    const claim = await claimed(client, { key, onLeaseOver: "takeOver" });
     proxy.cut();
     await errorOf(claim.complete(new StoredResponse(0, "paid"), { timeout: 300 }));
     const closing = client.close();
@@ -72,7 +72,7 @@ describe("interrupted claims and locks", () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
     const key = unique("key");
-    const working = client.idempotent({ key, timeout: 3000 }, () => {
+    const working = client.idempotent({ key, onLeaseOver: "takeOver", timeout: 3000 }, () => {
       proxy.cut();
       return new StoredResponse(0, "paid");
     });
@@ -85,7 +85,9 @@ describe("interrupted claims and locks", () => {
   it("close returns although retries overlap in an outage", async () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 3000 });
-    const claims = await Promise.all(Array.from({ length: 20 }, () => claimed(client, { key: unique("key") })));
+    const claims = await Promise.all(
+      Array.from({ length: 20 }, () => claimed(client, { key: unique("key"), onLeaseOver: "takeOver" })),
+    );
     proxy.hold();
     for (const each of claims) {
       await using claim = each;
@@ -101,7 +103,7 @@ describe("interrupted claims and locks", () => {
     await using proxy = await TestProxy.start(running.endpoint);
     const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 30_000 });
     const key = unique("key");
-    const claim = await claimed(client, { key });
+    const claim = await claimed(client, { key, onLeaseOver: "takeOver" });
     proxy.hold();
     const completing = claim.complete(new StoredResponse(0, "paid"));
     const closing = client.close();
@@ -135,14 +137,14 @@ describe("interrupted claims and locks", () => {
     }
     await relay.comeBack();
     await client.close();
-    const attempt = await direct.begin({ key });
+    const attempt = await direct.begin({ key, onLeaseOver: "takeOver" });
     assert.equal(attempt.outcome, "claimed");
     assert(await direct.tryLock(resource));
   });
 
   it("abandon aborts the signal first", async () => {
     const key = unique("key");
-    const claim = await claimed(direct, { key });
+    const claim = await claimed(direct, { key, onLeaseOver: "takeOver" });
     const { signal } = claim;
     const abandoning = claim.abandon("unknown");
     assert(signal.aborted);
@@ -151,7 +153,7 @@ describe("interrupted claims and locks", () => {
     await abandoning;
 
     let other: Promise<unknown> | undefined;
-    const failing = direct.idempotent({ key }, ({ signal }) => {
+    const failing = direct.idempotent({ key, onLeaseOver: "takeOver" }, ({ signal }) => {
       other = fired(signal);
       // As with Promise.all, the other parts keep running.
       throw new Error("one part of it failed");

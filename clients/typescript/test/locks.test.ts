@@ -202,7 +202,7 @@ describe("locks", () => {
 
   it("only claims resume after expiry", async () => {
     const key = unique("key");
-    const { value } = await client.idempotent({ key, lease: 1500 }, async (claim) => {
+    const { value } = await client.idempotent({ key, onLeaseOver: "takeOver", lease: 1500 }, async (claim) => {
       stall(1600);
       await pause(300);
       assert.equal(claim.signal.aborted, true);

@@ -66,7 +66,7 @@ describe("network failures", () => {
 
   it("keeps retrying the completion of a disposed claim", async () => {
     const key = unique("key");
-    const attempt = await through({ callTimeout: 700 }).begin({ key, timeout: 30_000 });
+    const attempt = await through({ callTimeout: 700 }).begin({ key, onLeaseOver: "takeOver", timeout: 30_000 });
     assert(attempt.outcome === "claimed");
     proxy.cut();
     await errorOf(attempt.claim.complete(new StoredResponse(201)));
@@ -74,7 +74,7 @@ describe("network failures", () => {
     // Outlasts the first retry.
     await pause(1500);
     proxy.pass();
-    const retry = await through().begin({ key, wait: 20_000 });
+    const retry = await through().begin({ key, onLeaseOver: "takeOver", wait: 20_000 });
     assert.equal(retry.outcome === "replay" && retry.response?.status, 201);
   });
 
@@ -170,12 +170,14 @@ describe("a quota", () => {
     const hurried = new Claimlock({ endpoint: own.endpoint, callTimeout: 1500 });
     try {
       const keys = Array.from({ length: 20 }, () => unique("key"));
-      const attempts = await Promise.all(keys.map((key) => patient.begin({ key })));
+      const attempts = await Promise.all(keys.map((key) => patient.begin({ key, onLeaseOver: "takeOver" })));
       assert(attempts.every(({ outcome }) => outcome === "claimed"));
       const metrics = await (await fetch(`${own.httpEndpoint}/metrics`)).text();
       assert.match(metrics, /claimlock_quota_refused_total\{quota="calls-per-second"\} [1-9]/);
 
-      const answers = await Promise.allSettled(Array.from({ length: 60 }, () => hurried.begin({ key: unique("key") })));
+      const answers = await Promise.allSettled(
+        Array.from({ length: 60 }, () => hurried.begin({ key: unique("key"), onLeaseOver: "takeOver" })),
+      );
       const errors = answers.flatMap((answer) =>
         answer.status === "rejected" ? [answer.reason as ClaimlockError] : [],
       );

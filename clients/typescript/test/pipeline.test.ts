@@ -110,7 +110,7 @@ describe("pipelined calls", () => {
     const client = piped();
     const bodies = [700_000, 0, 16_384 - 5, 300_000].map((length, at) => Buffer.alloc(length, `body ${at}`));
     const once = (body: Buffer, at: number, run: string) =>
-      client.idempotent({ key: `${run}-${at}` }, () => new StoredResponse(200, body));
+      client.idempotent({ key: `${run}-${at}`, onLeaseOver: "takeOver" }, () => new StoredResponse(200, body));
     const run = unique("large");
     await Promise.all(bodies.map((body, at) => once(body, at, run)));
     const replayed = await Promise.all(bodies.map((_, at) => once(Buffer.of(), at, run)));

@@ -54,7 +54,7 @@ describe("a process", () => {
       (await import("node:test")).mock.timers.enable();
       globalThis.performance = { now: () => 0 };
       const client = new Claimlock({ endpoint: proxy.endpoint });
-      console.log((await client.idempotent({ key: "frozen" }, () => "done")).value);
+      console.log((await client.idempotent({ onLeaseOver: "takeOver", key: "frozen" }, () => "done")).value);
       process.exit();
     `);
     assert.equal(out, "done\n", err);
@@ -63,7 +63,7 @@ describe("a process", () => {
   it("exits when idle without close", async () => {
     const { code, err } = await run(`
       const client = claimlock();
-      await client.idempotent({ key: ${JSON.stringify(unique("key"))} }, () => 1);
+      await client.idempotent({ onLeaseOver: "takeOver", key: ${JSON.stringify(unique("key"))} }, () => 1);
       const lock = await client.lock(${JSON.stringify(unique("resource"))}, { lease: 10_000 });
       // Long enough to have been renewed over the stream.
       await new Promise((resolve) => setTimeout(resolve, 1500));
@@ -108,7 +108,7 @@ describe("a process", () => {
         await stopped;
         await new Promise((resolve) => setTimeout(resolve, 200 * number));
       };
-      const jobs = Array.from({ length: 10 }, (_, number) => client.idempotent({ key: "k" + number }, () => job(number)));
+      const jobs = Array.from({ length: 10 }, (_, number) => client.idempotent({ onLeaseOver: "takeOver", key: "k" + number }, () => job(number)));
       console.log((await Promise.allSettled(jobs)).length);
       setTimeout(() => process.exit(3), 5000).unref();
     `);
@@ -191,7 +191,7 @@ describe("a process", () => {
     const key = unique("key");
     const { code } = await run(`
       const giveUp = new AbortController();
-      const working = claimlock().idempotent({ key: ${JSON.stringify(key)}, signal: giveUp.signal }, async (claim) => {
+      const working = claimlock().idempotent({ onLeaseOver: "takeOver", key: ${JSON.stringify(key)}, signal: giveUp.signal }, async (claim) => {
         giveUp.abort();
         throw new Error("gone");
       });
@@ -199,7 +199,7 @@ describe("a process", () => {
     `);
     assert.equal(code, 0);
     const client = new Claimlock({ endpoint: running.endpoint });
-    const attempt = await client.begin({ key });
+    const attempt = await client.begin({ key, onLeaseOver: "takeOver" });
     assert(attempt.outcome === "claimed");
     assert.equal(attempt.claim.takenOver, true);
     await client.close();

@@ -33,7 +33,7 @@ for (const pipeline of [false, true]) {
     const { seen, endpoint } = await congested(t);
     await using client = new Claimlock({ endpoint, pipeline, callTimeout: 60_000 });
     // Unlike a lock, a claim survives a late renewal.
-    const attempt = await client.begin({ key: "held-key", lease: 6000 });
+    const attempt = await client.begin({ key: "held-key", onLeaseOver: "takeOver", lease: 6000 });
     assert(attempt.outcome === "claimed");
     const lock = { resource: "held-lock", lockToken: "one-execution-0001", lease: { seconds: 600n } };
     await client.acquireLock(lock);

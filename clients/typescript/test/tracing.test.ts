@@ -26,7 +26,7 @@ test("the server span is the caller's child", async (t) => {
   await using pipelined = new Claimlock({ endpoint: server.endpoint, pipeline: true });
   const call = (client: Claimlock, key: string) =>
     inRequest(async (span) => {
-      await client.idempotent({ key }, () => 1);
+      await client.idempotent({ key, onLeaseOver: "takeOver" }, () => 1);
       const { traceId, spanId } = span.spanContext();
       // The OTLP encoding of a span's trace_id, span_id and parent_span_id.
       const child = new RegExp(`0a10${traceId}1208.{16}2208${spanId}`);
@@ -58,7 +58,9 @@ test("abandon and close run abort listeners in their caller's context", async ()
   await using server = await service();
   await using client = new Claimlock({ endpoint: server.endpoint });
   const caller = new AsyncLocalStorage<string>();
-  const [attempt, lock] = await caller.run("holder", () => Promise.all([client.begin({ key: "k" }), client.lock("r")]));
+  const [attempt, lock] = await caller.run("holder", () =>
+    Promise.all([client.begin({ key: "k", onLeaseOver: "takeOver" }), client.lock("r")]),
+  );
   assert(attempt.outcome === "claimed");
   const seen: unknown[] = [];
   attempt.claim.signal.onabort = lock.signal.onabort = () => seen.push(caller.getStore());

@@ -46,7 +46,7 @@ describe("values of idempotent work", () => {
   });
 
   async function firstAndReplay<T>(work: () => T | Promise<T>): Promise<T[]> {
-    const request = { key: unique("key") };
+    const request = { key: unique("key"), onLeaseOver: "takeOver" } as const;
     return [(await client.idempotent(request, work)).value, (await client.idempotent<T>(request, never)).value];
   }
 
@@ -73,13 +73,16 @@ describe("values of idempotent work", () => {
       }
     }
     const json = new Filter();
-    assert.deepEqual((await client.idempotent({ key: unique("key"), json }, () => json)).value, {});
+    assert.deepEqual(
+      (await client.idempotent({ key: unique("key"), onLeaseOver: "takeOver", json }, () => json)).value,
+      {},
+    );
   });
 
   it("an unreadable field fails the replay", async () => {
     for (const field of [Promise.resolve(1), new Map([[1, Promise.resolve(1)]]), new Money(), new ReadableStream()]) {
       const [request, result] = [
-        { key: unique("key"), responseRetention: 60_000 },
+        { key: unique("key"), onLeaseOver: "takeOver", responseRetention: 60_000 } as const,
         { id: 1, field },
       ];
       assert.equal((await client.idempotent(request, () => result)).value, result);
@@ -89,7 +92,7 @@ describe("values of idempotent work", () => {
 
   it("warns of misspelt options", async (t) => {
     const warn = t.mock.method(process, "emitWarning", () => {});
-    await client.idempotent({ key: unique("key"), jsno: 1 } as never, () => 1);
+    await client.idempotent({ key: unique("key"), onLeaseOver: "takeOver", jsno: 1 } as never, () => 1);
     await client.withLock(unique("lock"), { lockDealy: 1 } as never, () => 1);
     await Claimlock.fromEnv({ tennant: "a" } as never).close();
     assert.match(warn.mock.calls.map((call) => call.arguments[0]).join(), /jsno.*lockDealy.*tennant/);
@@ -158,7 +161,7 @@ describe("values of idempotent work", () => {
     },
   })) {
     it(`runs once without storing ${name}`, async () => {
-      const request = { key: unique("key") };
+      const request = { key: unique("key"), onLeaseOver: "takeOver" } as const;
       await assert.rejects(client.idempotent(request, work), NotStored);
       await assert.rejects(client.idempotent(request, never), ResponseGone);
     });
@@ -183,16 +186,17 @@ describe("values of idempotent work", () => {
   })) {
     it(`fingerprints ${name}`, async () => {
       const key = unique("key");
-      await client.idempotent({ key, json: first }, () => 1);
-      assert.equal((await client.idempotent({ key, json: same }, never)).value, 1);
-      await assert.rejects(client.idempotent({ key, json: other }, never), Mismatch);
+      await client.idempotent({ key, onLeaseOver: "takeOver", json: first }, () => 1);
+      assert.equal((await client.idempotent({ key, onLeaseOver: "takeOver", json: same }, never)).value, 1);
+      await assert.rejects(client.idempotent({ key, onLeaseOver: "takeOver", json: other }, never), Mismatch);
     });
   }
 
   it("fingerprints a raw JSON number exactly", async () => {
     const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown };
     const key = unique("key");
-    const request = (amount: string) => ({ key, json: new Map([["amount", rawJSON(amount)]]) });
+    const request = (amount: string) =>
+      ({ key, onLeaseOver: "takeOver", json: new Map([["amount", rawJSON(amount)]]) }) as const;
     await client.idempotent(request("1.000000000000000001"), () => 1);
     assert.equal((await client.idempotent(request("1.000000000000000001"), never)).value, 1);
     await assert.rejects(client.idempotent(request("1.000000000000000099"), never), Mismatch);
@@ -200,8 +204,11 @@ describe("values of idempotent work", () => {
 
   it("replays a 0.1.0 key for a Map", async () => {
     const key = unique("key");
-    await client.idempotent({ key, jsonBody: '{"items":{}}' }, () => 1);
-    assert.equal((await client.idempotent({ key, json: { items: new Map([[1, 2]]) } }, never)).value, 1);
+    await client.idempotent({ key, onLeaseOver: "takeOver", jsonBody: '{"items":{}}' }, () => 1);
+    assert.equal(
+      (await client.idempotent({ key, onLeaseOver: "takeOver", json: { items: new Map([[1, 2]]) } }, never)).value,
+      1,
+    );
   });
 
   it("rejects an invalid request early", async () => {
@@ -213,7 +220,9 @@ describe("values of idempotent work", () => {
       { onLeaseOver: "uncertain" },
       { onLeaseOver: "" },
     ]) {
-      await assert.rejects(client.idempotent({ key: unique("key"), ...bad } as never, never), { kind: "INVALID" });
+      await assert.rejects(client.idempotent({ key: unique("key"), onLeaseOver: "takeOver", ...bad } as never, never), {
+        kind: "INVALID",
+      });
     }
   });
 

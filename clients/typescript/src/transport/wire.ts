@@ -52,8 +52,16 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
     lease: toWire(request.lease, "lease"),
     retention: toWire(request.retention, "retention"),
     wait: undefined,
-    onLeaseOver: POLICIES[leaseOverPolicy(request.onLeaseOver ?? "takeOver")],
+    onLeaseOver: POLICIES[leaseOverPolicy(request.onLeaseOver ?? missingPolicy())],
   };
+}
+
+function missingPolicy(): never {
+  throw invalid(
+    "onLeaseOver",
+    'required, because failed work may have had its effect. Add onLeaseOver: "markUncertain" to reject retries until ' +
+      'an operator resolves the claim, or onLeaseOver: "takeOver" to run the work again, as version 0.7.0 did',
+  );
 }
 
 /** The name to send. Every client hashes the same names, so that they agree on the lock and its `fence` row. */

@@ -159,7 +159,7 @@ for (const ending of ["", "await claimlock().close(); process.exit();"]) {
     const script = `
       const database = { queryText: () => Promise.reject(new Error("down")) };
       const work = (claim) => claim.callOnce(database, "charge", { run() {}, recover() {} });
-      await claimlock().idempotent({ key: "${unique("key")}" }, work).catch(() => {});`;
+      await claimlock().idempotent({ onLeaseOver: "takeOver", key: "${unique("key")}" }, work).catch(() => {});`;
     const { code, err } = await runScript(w.service, script + ending);
     assert.deepEqual([code, err.match(/claimlock_resolve_unsent/g)?.length], [0, 1], err);
   });

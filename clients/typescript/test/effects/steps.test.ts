@@ -55,7 +55,11 @@ const failures: [string, (claim: Claim) => Promise<unknown>, object][] = [
   ["a repeated pending call", (claim) => pending(claim).catch(() => pending(claim)), CallPending],
   ["NoEffect from run", (claim) => running(claim, noEffect), NoEffect],
   ["NoEffect from once", (claim) => transaction(pool, (tx) => claim.once(tx, "order", noEffect)), NoEffect],
-  ["a nested NoEffect", (claim) => running(claim, () => w.client.idempotent({ key: "in" }, noEffect)), CallPending],
+  [
+    "a nested NoEffect",
+    (claim) => running(claim, () => w.client.idempotent({ key: "in", onLeaseOver: "takeOver" }, noEffect)),
+    CallPending,
+  ],
   ["an unsupported result", (claim) => running(claim, () => new WeakMap()), unstorable("WeakMap")],
   ["an oversized result", (claim) => running(claim, () => "x".repeat(70_000)), unstorable("String")],
   ["a zero timeout", (claim) => claim.callOnce(pool, "a", { ...timesOut, starvationTimeout: 0 }), /starvationTimeout/],

@@ -49,7 +49,7 @@ export async function postgres(): Promise<{ url: string; pool: pg.Pool; beforeSt
 }
 
 export async function claimed(client: Claimlock, key = unique("key"), json = 1): Promise<Claim> {
-  const attempt = await client.begin({ key, json });
+  const attempt = await client.begin({ key, onLeaseOver: "takeOver", json });
   assert.equal(attempt.outcome, "claimed");
   return attempt.claim;
 }

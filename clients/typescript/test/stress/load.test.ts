@@ -29,7 +29,7 @@ describe("a client under load", () => {
     // By then, every call is waiting on the server.
     await pause(1_000);
     try {
-      const done = await waiting.idempotent({ key: "amid-waiters" }, () => "done");
+      const done = await waiting.idempotent({ key: "amid-waiters", onLeaseOver: "takeOver" }, () => "done");
       assert.deepEqual(done, { value: "done", replayed: false });
     } finally {
       giveUp.abort();
@@ -42,7 +42,7 @@ describe("a client under load", () => {
     await using client = new Claimlock({ endpoint: running.endpoint, callTimeout: 60_000 });
     const resource = unique("resource");
     const lock = await client.lock(resource, { lease: 600_000 });
-    const attempt = await client.begin({ key: unique("key"), lease: 600_000 });
+    const attempt = await client.begin({ key: unique("key"), onLeaseOver: "takeOver", lease: 600_000 });
     assert(attempt.outcome === "claimed");
     const waiting = Array.from({ length: 1100 }, (_, at) =>
       errorOf(client.acquireLock({ resource, lockToken: `${unique("waits")}-${at}`, wait: { seconds: 600n } })),
@@ -97,7 +97,7 @@ describe("a client under load", () => {
         const one = async () => {
           while (at < count) {
             at += 1;
-            await client.idempotent({ key: name + "-" + at, signal }, async (claim) => { claim.signal; return 1; });
+            await client.idempotent({ onLeaseOver: "takeOver", key: name + "-" + at, signal }, async (claim) => { claim.signal; return 1; });
           }
         };
         await Promise.all(Array.from({ length: 32 }, one));

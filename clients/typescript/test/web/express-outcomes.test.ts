@@ -318,7 +318,7 @@ describe("handler errors", () => {
     const { port, close } = await serve(
       app(
         { onLeaseOver: "markUncertain" },
-        () => here.client.idempotent({ key: randomUUID() }, () => Promise.reject(declined)),
+        () => here.client.idempotent({ key: randomUUID(), onLeaseOver: "takeOver" }, () => Promise.reject(declined)),
         idempotencyErrors(),
         (error, _req, res, _next) => {
           errors.push(error);

@@ -134,7 +134,10 @@ test("0.1.0 uploads still replay", async (t) => {
   ];
   for (const [app, content] of stored) {
     const key = randomUUID();
-    await here.client.idempotent({ ...content, key, operation: "POST /" }, () => new StoredResponse(201, "old"));
+    await here.client.idempotent(
+      { ...content, key, onLeaseOver: "takeOver", operation: "POST /" },
+      () => new StoredResponse(201, "old"),
+    );
     const post = await listen(t, app);
     assert.equal((await post({ key, ...form })).text, "old");
   }

@@ -19,6 +19,6 @@ test("a claim uses the application's OpenTelemetry propagator", async (t) => {
   const client = new Claimlock({ endpoint: server.endpoint });
   t.after(() => client.close().finally(() => server.stop()));
 
-  assert.equal((await client.idempotent({ key: "order-1001" }, async () => 1)).value, 1);
+  assert.equal((await client.idempotent({ key: "order-1001", onLeaseOver: "takeOver" }, async () => 1)).value, 1);
   assert(inject.mock.callCount() > 0);
 });
