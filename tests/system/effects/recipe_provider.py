@@ -214,6 +214,11 @@ class Suite:
         case.attempt(LOST_REQUEST, "pending", sends=True)
         case.attempt(reply, reply.resend if self.is_stripe else "pending", sends=self.is_stripe)
 
+    def check_another_card(self):
+        case = Case(self, "Another card, after a stored rejection")
+        for name in ("Deleted card", "Changed request", "Changed request"):
+            case.attempt(REPLIES[name], "no effect", sends=True)
+
     def check_lookup(self, reply, customer="cus_1"):
         case = Case(self, f"{reply.name}, in a lookup for {customer}")
         case.attempt(LOST_REQUEST._replace(payment=reply.payment or "succeeded"), "pending", sends=True)
@@ -231,6 +236,8 @@ class Suite:
             self.check_first_reply(reply)
             self.check_resend(reply)
             self.check_lookup(reply)
+        if self.is_stripe:
+            self.check_another_card()
         for languages, result, outcome in read_table("Stored results"):
             if languages == "all" or self.language in languages.split():
                 self.check_stored_result(result, outcome)

@@ -74,7 +74,9 @@ func wasRejected(err error) bool {
 		"amount_too_small", "amount_too_large", "invalid_charge_amount", "resource_missing",
 		"rate_limit", "livemode_mismatch", "testmode_charges_only", "secret_key_required",
 	}
-	return refusal.HTTPStatusCode == http.StatusUnauthorized || slices.Contains(codes, refusal.Code) ||
+	// The key holds an earlier try's reply. If that try may have charged, CallOnce keeps the call pending.
+	isChanged := refusal.HTTPStatusCode == http.StatusBadRequest && refusal.Type == stripe.ErrorTypeIdempotency
+	return isChanged || refusal.HTTPStatusCode == http.StatusUnauthorized || slices.Contains(codes, refusal.Code) ||
 		refusal.Param == "amount" || refusal.Param == "currency" || strings.HasPrefix(string(refusal.Code), "parameter") ||
 		strings.Contains(refusal.Msg, "detached from a Customer") // A deleted card has no code.
 }

@@ -98,6 +98,10 @@ record StripePayments(String apiKey, Duration timeout) implements Provider {
     if (error == null || error.getPaymentIntent() != null || error.getCharge() != null) {
       return false;
     }
+    if (e.getStatusCode() == 400 && "idempotency_error".equals(error.getType())) {
+      // The key holds an earlier try's reply. If that try may have charged, the call stays pending.
+      return true;
+    }
     String code = String.valueOf(error.getCode());
     // A deleted card has no code.
     return Set.of(400, 401, 403, 404, 429).contains(e.getStatusCode())
