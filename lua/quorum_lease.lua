@@ -4,6 +4,7 @@
 --   ARGV[10] 'read', 'renew', 'detach' it from the stream, 'end' it if the stream owns it, or 'confirm' that a majority has it
 --   ARGV[11] the lease for 'renew', or 0 for that of the acquisition; for 'confirm', how long a majority has the fence ARGV[12],
 --     counted from the time ARGV[13]
+--   ARGV[12] for 'renew', 1 if lock_delay may be reduced to fit the maximum
 -- Votes:
 --   'holding', for 'read' 1 if the stream owns the lease, and otherwise how long a majority is confirmed to have the grant
 --   'too_long': the new lease plus lock_delay exceeds the maximum
@@ -30,7 +31,8 @@ if action == 'confirm' and ARGV[12] == grant[FENCE] then
   if ends_at > now + confirmed_for then call('HSET', LOCK, '!held', text(ARGV[12]) .. ' ' .. text(ends_at)) end
 elseif action == 'renew' then
   local lease = ARGV[11] > 0 and ARGV[11] or grant[LEASE]
-  if lease + grant[DELAY] > max_lease then return vote('too_long') end
+  if lease + (ARGV[12] == 1 and 0 or grant[DELAY]) > max_lease then return vote('too_long') end
+  grant[DELAY] = math.min(grant[DELAY], max_lease - lease)
   grant[NONCE], grant[ENDS_AT] = '', math.max(grant[ENDS_AT], now + lease)
   own(grant, OWNER, stream, stamp)
   if ended then call('HDEL', LOCK, '!ended') end

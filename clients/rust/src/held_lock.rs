@@ -43,6 +43,7 @@ pub(crate) fn renewal_request(acquisition: &proto::AcquireLockRequest) -> proto:
         resource: acquisition.resource.clone(),
         lock_token: acquisition.lock_token.clone(),
         lease: acquisition.lease,
+        has_default_lock_delay: acquisition.default_lock_delay.is_some(),
     }
 }
 

@@ -46,6 +46,8 @@ pub struct AcquireLock {
     pub hold_at_least: HoldAtLeast,
     /// How long the lock stays unavailable after its lease expires.
     pub lock_delay: LockDelay,
+    /// Whether `lock_delay` is a library's default, which is reduced to fit a limit.
+    pub is_delay_default: bool,
     /// Maximum time to wait in the FIFO queue.
     pub wait: LockWait,
 }
@@ -59,6 +61,8 @@ pub struct RenewLock {
     pub token: LockToken,
     /// New lease duration, counted from now; `None` reuses the acquisition's.
     pub lease: Option<LockLease>,
+    /// As in [`AcquireLock`].
+    pub is_delay_default: bool,
 }
 
 /// Releases a lock.

@@ -229,6 +229,7 @@ async fn exercise_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<
         max_holders: 0,
         hold_at_least: HoldAtLeast::parse(none).expect("valid duration"),
         lock_delay: LockDelay::parse(none).expect("valid duration"),
+        is_delay_default: false,
         wait: LockWait::parse(none).expect("valid duration"),
     };
     expected(
@@ -242,6 +243,7 @@ async fn exercise_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<
         id: id.clone(),
         token: token.clone(),
         lease: None,
+        is_delay_default: false,
     };
     expected(
         "renew lock",

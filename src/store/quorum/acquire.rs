@@ -145,10 +145,19 @@ impl Quorum {
         ))
     }
 
+    fn lock_delay(&self, request: &AcquireLock) -> Duration {
+        let delay = duration(request.lock_delay.millis());
+        if !request.is_delay_default {
+            return delay;
+        }
+        let lease = duration(request.lease.millis());
+        delay.min(self.max_lease.saturating_sub(lease))
+    }
+
     fn validate(&self, request: &AcquireLock) -> Result<(), Failure> {
         let mut violations = Violations::default();
         let lease = duration(request.lease.millis());
-        let delay = duration(request.lock_delay.millis());
+        let delay = self.lock_delay(request);
         if lease + delay > self.max_lease {
             // Either may be a default that the caller does not know.
             let [lease, delay] = [lease, delay].map(humantime::format_duration);
@@ -290,7 +299,7 @@ impl Acquisition<'_> {
                 lease_left: lease,
                 held_for: Duration::ZERO,
                 hold_left: duration(request.hold_at_least.millis()),
-                delay: duration(request.lock_delay.millis()),
+                delay: self.quorum.lock_delay(request),
                 blocks_for: lease,
             },
         }

@@ -53,7 +53,13 @@ impl Quorum {
     ) -> Result<RenewOutcome, Failure> {
         let lease = renewal.lease.map_or(0, |lease| lease.millis().get() * 1000);
         let (id, token) = (&renewal.id, renewal.token.as_str());
-        let call = || lease_call(id, token, "renew", lease).for_stream(stream);
+        let call = || {
+            Call::new(&scripts::QUORUM_LEASE, id, token, |call| {
+                let may_reduce_delay = u8::from(renewal.is_delay_default);
+                call.arg("renew").number(lease).number(may_reduce_delay);
+            })
+            .for_stream(stream)
+        };
         self.confirm_and_copy(id, call, stream, deadline).await
     }
 

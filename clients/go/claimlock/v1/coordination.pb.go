@@ -1759,10 +1759,13 @@ type AcquireLockRequest struct {
 	// from running again on a node whose clock is behind. Default 0; at most 24 h.
 	HoldAtLeast *durationpb.Duration `protobuf:"bytes,9,opt,name=hold_at_least,json=holdAtLeast,proto3" json:"hold_at_least,omitempty"`
 	// How long the lock stays unavailable if the lease expires without a release, so that in-flight
-	// work can finish. Default 0; at most 60 s.
-	LockDelay     *durationpb.Duration `protobuf:"bytes,10,opt,name=lock_delay,json=lockDelay,proto3" json:"lock_delay,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// work can finish. Defaults to default_lock_delay; at most 60 s.
+	LockDelay *durationpb.Duration `protobuf:"bytes,10,opt,name=lock_delay,json=lockDelay,proto3" json:"lock_delay,omitempty"`
+	// The lock delay if lock_delay is unset, for a library's default. On a lock quorum, it is reduced
+	// to fit the maximum lease, where lock_delay would be rejected. Default 0; at most 60 s.
+	DefaultLockDelay *durationpb.Duration `protobuf:"bytes,11,opt,name=default_lock_delay,json=defaultLockDelay,proto3" json:"default_lock_delay,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *AcquireLockRequest) Reset() {
@@ -1861,6 +1864,13 @@ func (x *AcquireLockRequest) GetHoldAtLeast() *durationpb.Duration {
 func (x *AcquireLockRequest) GetLockDelay() *durationpb.Duration {
 	if x != nil {
 		return x.LockDelay
+	}
+	return nil
+}
+
+func (x *AcquireLockRequest) GetDefaultLockDelay() *durationpb.Duration {
+	if x != nil {
+		return x.DefaultLockDelay
 	}
 	return nil
 }
@@ -2212,9 +2222,12 @@ type RenewLockRequest struct {
 	Resource  string                 `protobuf:"bytes,2,opt,name=resource,proto3" json:"resource,omitempty"`
 	LockToken string                 `protobuf:"bytes,3,opt,name=lock_token,json=lockToken,proto3" json:"lock_token,omitempty"`
 	// The new lease, from now; 1 ms to 24 h. Defaults to the lock's original lease.
-	Lease         *durationpb.Duration `protobuf:"bytes,4,opt,name=lease,proto3" json:"lease,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Lease *durationpb.Duration `protobuf:"bytes,4,opt,name=lease,proto3" json:"lease,omitempty"`
+	// Set it if the lock was acquired with default_lock_delay. On a lock quorum, the delay is then
+	// reduced to fit the new lease.
+	HasDefaultLockDelay bool `protobuf:"varint,5,opt,name=has_default_lock_delay,json=hasDefaultLockDelay,proto3" json:"has_default_lock_delay,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *RenewLockRequest) Reset() {
@@ -2273,6 +2286,13 @@ func (x *RenewLockRequest) GetLease() *durationpb.Duration {
 		return x.Lease
 	}
 	return nil
+}
+
+func (x *RenewLockRequest) GetHasDefaultLockDelay() bool {
+	if x != nil {
+		return x.HasDefaultLockDelay
+	}
+	return false
 }
 
 type RenewLockResponse struct {
@@ -4049,7 +4069,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\tabandoned\x18\x01 \x01(\v2\x17.claimlock.v1.AbandonedH\x00R\tabandoned\x12(\n" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
 	"\aoutcome\"\v\n" +
-	"\tAbandoned\"\xa5\x03\n" +
+	"\tAbandoned\"\xee\x03\n" +
 	"\x12AcquireLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x1d\n" +
@@ -4064,7 +4084,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\rhold_at_least\x18\t \x01(\v2\x19.google.protobuf.DurationR\vholdAtLeast\x128\n" +
 	"\n" +
 	"lock_delay\x18\n" +
-	" \x01(\v2\x19.google.protobuf.DurationR\tlockDelay\"\xb2\x01\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\tlockDelay\x12G\n" +
+	"\x12default_lock_delay\x18\v \x01(\v2\x19.google.protobuf.DurationR\x10defaultLockDelay\"\xb2\x01\n" +
 	"\x13AcquireLockResponse\x128\n" +
 	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12,\n" +
 	"\x04held\x18\x02 \x01(\v2\x16.claimlock.v1.LockHeldH\x00R\x04held\x12(\n" +
@@ -4094,13 +4115,14 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"lease_left\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\tleaseLeft\x12\x1e\n" +
 	"\btrace_id\x18\x06 \x01(\tH\x00R\atraceId\x88\x01\x01B\v\n" +
-	"\t_trace_id\"\x96\x01\n" +
+	"\t_trace_id\"\xcb\x01\n" +
 	"\x10RenewLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x1d\n" +
 	"\n" +
 	"lock_token\x18\x03 \x01(\tR\tlockToken\x12/\n" +
-	"\x05lease\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"{\n" +
+	"\x05lease\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x123\n" +
+	"\x16has_default_lock_delay\x18\x05 \x01(\bR\x13hasDefaultLockDelay\"{\n" +
 	"\x11RenewLockResponse\x121\n" +
 	"\arenewed\x18\x01 \x01(\v2\x15.claimlock.v1.RenewedH\x00R\arenewed\x12(\n" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
@@ -4362,82 +4384,83 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	2,  // 33: claimlock.v1.AcquireLockRequest.mode:type_name -> claimlock.v1.LockMode
 	48, // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
 	48, // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
-	23, // 36: claimlock.v1.AcquireLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
-	24, // 37: claimlock.v1.AcquireLockResponse.held:type_name -> claimlock.v1.LockHeld
-	32, // 38: claimlock.v1.AcquireLockResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 39: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
-	48, // 40: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
-	25, // 41: claimlock.v1.LockHeld.holders:type_name -> claimlock.v1.LockHolder
-	48, // 42: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
-	2,  // 43: claimlock.v1.LockHolder.mode:type_name -> claimlock.v1.LockMode
-	48, // 44: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
-	48, // 45: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
-	48, // 46: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
-	31, // 47: claimlock.v1.RenewLockResponse.renewed:type_name -> claimlock.v1.Renewed
-	32, // 48: claimlock.v1.RenewLockResponse.lost:type_name -> claimlock.v1.Lost
-	30, // 49: claimlock.v1.ReleaseLockResponse.released:type_name -> claimlock.v1.Released
-	32, // 50: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 51: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
-	48, // 52: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
-	3,  // 53: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
-	34, // 54: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
-	48, // 55: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
-	35, // 56: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
-	36, // 57: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
-	34, // 58: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
-	31, // 59: claimlock.v1.KeepAliveResponse.renewed:type_name -> claimlock.v1.Renewed
-	32, // 60: claimlock.v1.KeepAliveResponse.lost:type_name -> claimlock.v1.Lost
-	38, // 61: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
-	39, // 62: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
-	43, // 63: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
-	48, // 64: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
-	48, // 65: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
-	4,  // 66: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
-	13, // 67: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
-	15, // 68: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
-	18, // 69: claimlock.v1.PipelineRequest.abandon:type_name -> claimlock.v1.AbandonRequest
-	21, // 70: claimlock.v1.PipelineRequest.acquire_lock:type_name -> claimlock.v1.AcquireLockRequest
-	26, // 71: claimlock.v1.PipelineRequest.renew_lock:type_name -> claimlock.v1.RenewLockRequest
-	28, // 72: claimlock.v1.PipelineRequest.release_lock:type_name -> claimlock.v1.ReleaseLockRequest
-	41, // 73: claimlock.v1.PipelineRequest.cancel:type_name -> claimlock.v1.CancelCall
-	43, // 74: claimlock.v1.PipelineResponse.error:type_name -> claimlock.v1.CallError
-	5,  // 75: claimlock.v1.PipelineResponse.claim:type_name -> claimlock.v1.ClaimResponse
-	14, // 76: claimlock.v1.PipelineResponse.renew_claim:type_name -> claimlock.v1.RenewClaimResponse
-	16, // 77: claimlock.v1.PipelineResponse.complete:type_name -> claimlock.v1.CompleteResponse
-	19, // 78: claimlock.v1.PipelineResponse.abandon:type_name -> claimlock.v1.AbandonResponse
-	22, // 79: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
-	27, // 80: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
-	29, // 81: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
-	48, // 82: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
-	44, // 83: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
-	45, // 84: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
-	48, // 85: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
-	25, // 86: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
-	4,  // 87: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
-	13, // 88: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
-	15, // 89: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
-	18, // 90: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
-	21, // 91: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
-	26, // 92: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
-	28, // 93: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
-	33, // 94: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
-	40, // 95: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
-	46, // 96: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
-	5,  // 97: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
-	14, // 98: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
-	16, // 99: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
-	19, // 100: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
-	22, // 101: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
-	27, // 102: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
-	29, // 103: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
-	37, // 104: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
-	42, // 105: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
-	47, // 106: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
-	97, // [97:107] is the sub-list for method output_type
-	87, // [87:97] is the sub-list for method input_type
-	87, // [87:87] is the sub-list for extension type_name
-	87, // [87:87] is the sub-list for extension extendee
-	0,  // [0:87] is the sub-list for field type_name
+	48, // 36: claimlock.v1.AcquireLockRequest.default_lock_delay:type_name -> google.protobuf.Duration
+	23, // 37: claimlock.v1.AcquireLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
+	24, // 38: claimlock.v1.AcquireLockResponse.held:type_name -> claimlock.v1.LockHeld
+	32, // 39: claimlock.v1.AcquireLockResponse.lost:type_name -> claimlock.v1.Lost
+	48, // 40: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
+	48, // 41: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
+	25, // 42: claimlock.v1.LockHeld.holders:type_name -> claimlock.v1.LockHolder
+	48, // 43: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
+	2,  // 44: claimlock.v1.LockHolder.mode:type_name -> claimlock.v1.LockMode
+	48, // 45: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
+	48, // 46: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
+	48, // 47: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
+	31, // 48: claimlock.v1.RenewLockResponse.renewed:type_name -> claimlock.v1.Renewed
+	32, // 49: claimlock.v1.RenewLockResponse.lost:type_name -> claimlock.v1.Lost
+	30, // 50: claimlock.v1.ReleaseLockResponse.released:type_name -> claimlock.v1.Released
+	32, // 51: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
+	48, // 52: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
+	48, // 53: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
+	3,  // 54: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
+	34, // 55: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
+	48, // 56: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
+	35, // 57: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
+	36, // 58: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
+	34, // 59: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
+	31, // 60: claimlock.v1.KeepAliveResponse.renewed:type_name -> claimlock.v1.Renewed
+	32, // 61: claimlock.v1.KeepAliveResponse.lost:type_name -> claimlock.v1.Lost
+	38, // 62: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
+	39, // 63: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
+	43, // 64: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
+	48, // 65: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
+	48, // 66: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
+	4,  // 67: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
+	13, // 68: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
+	15, // 69: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
+	18, // 70: claimlock.v1.PipelineRequest.abandon:type_name -> claimlock.v1.AbandonRequest
+	21, // 71: claimlock.v1.PipelineRequest.acquire_lock:type_name -> claimlock.v1.AcquireLockRequest
+	26, // 72: claimlock.v1.PipelineRequest.renew_lock:type_name -> claimlock.v1.RenewLockRequest
+	28, // 73: claimlock.v1.PipelineRequest.release_lock:type_name -> claimlock.v1.ReleaseLockRequest
+	41, // 74: claimlock.v1.PipelineRequest.cancel:type_name -> claimlock.v1.CancelCall
+	43, // 75: claimlock.v1.PipelineResponse.error:type_name -> claimlock.v1.CallError
+	5,  // 76: claimlock.v1.PipelineResponse.claim:type_name -> claimlock.v1.ClaimResponse
+	14, // 77: claimlock.v1.PipelineResponse.renew_claim:type_name -> claimlock.v1.RenewClaimResponse
+	16, // 78: claimlock.v1.PipelineResponse.complete:type_name -> claimlock.v1.CompleteResponse
+	19, // 79: claimlock.v1.PipelineResponse.abandon:type_name -> claimlock.v1.AbandonResponse
+	22, // 80: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
+	27, // 81: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
+	29, // 82: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
+	48, // 83: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
+	44, // 84: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
+	45, // 85: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
+	48, // 86: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
+	25, // 87: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
+	4,  // 88: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
+	13, // 89: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
+	15, // 90: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
+	18, // 91: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
+	21, // 92: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
+	26, // 93: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
+	28, // 94: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
+	33, // 95: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
+	40, // 96: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
+	46, // 97: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
+	5,  // 98: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
+	14, // 99: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
+	16, // 100: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
+	19, // 101: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
+	22, // 102: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
+	27, // 103: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
+	29, // 104: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
+	37, // 105: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
+	42, // 106: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
+	47, // 107: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
+	98, // [98:108] is the sub-list for method output_type
+	88, // [88:98] is the sub-list for method input_type
+	88, // [88:88] is the sub-list for extension type_name
+	88, // [88:88] is the sub-list for extension extendee
+	0,  // [0:88] is the sub-list for field type_name
 }
 
 func init() { file_claimlock_v1_coordination_proto_init() }

@@ -49,7 +49,7 @@ fn keywords(field: &FieldDescriptor) -> Option<Value> {
         ("Claim" | "RenewClaim", "lease") => json!({"x-seconds": [0.001, 3600]}),
         (_, "lease") => json!({"x-seconds": [0.001, DAY]}),
         ("AcquireLock", "wait") => json!({"x-seconds": [0, 3600]}),
-        (_, "wait" | "lock_delay") => json!({"x-seconds": [0, 60]}),
+        (_, "wait" | "lock_delay" | "default_lock_delay") => json!({"x-seconds": [0, 60]}),
         (_, "hold_at_least") => json!({"x-seconds": [0, DAY]}),
         (_, "retention" | "extend") => json!({"x-seconds": [1, 30 * DAY], "x-setting": "max-retention"}),
         (_, "response_retention") => json!({"x-seconds": [1e-9, 30 * DAY], "x-setting": "max-retention"}),

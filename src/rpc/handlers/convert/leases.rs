@@ -94,7 +94,12 @@ fn renewal(
     match name {
         LeaseName::Lock(id, token) => {
             let lease = violations.check("lease", optional(lease, LockLease::parse))?;
-            Some(Renewal::Lock(RenewLock { id, token, lease }))
+            Some(Renewal::Lock(RenewLock {
+                id,
+                token,
+                lease,
+                is_delay_default: false,
+            }))
         }
         LeaseName::Claim(id, token) => {
             let lease = violations.check("lease", optional(lease, ClaimLease::parse))?;

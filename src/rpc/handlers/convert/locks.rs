@@ -53,9 +53,10 @@ pub(in crate::rpc) fn acquire(
         "hold_at_least",
         zero_if_unset(request.hold_at_least, HoldAtLeast::parse),
     );
-    let lock_delay = violations.check(
-        "lock_delay",
-        zero_if_unset(request.lock_delay, LockDelay::parse),
+    let lock_delay = violations.check("lock_delay", optional(request.lock_delay, LockDelay::parse));
+    let default_lock_delay = violations.check(
+        "default_lock_delay",
+        zero_if_unset(request.default_lock_delay, LockDelay::parse),
     );
     let parts = || {
         Some(AcquireLock {
@@ -66,7 +67,8 @@ pub(in crate::rpc) fn acquire(
             mode: mode?,
             max_holders: max_holders?,
             hold_at_least: hold_at_least?,
-            lock_delay: lock_delay?,
+            lock_delay: lock_delay?.unwrap_or(default_lock_delay?),
+            is_delay_default: lock_delay?.is_none(),
             wait: wait?.at_most(quota.max_wait),
         })
     };
@@ -151,6 +153,7 @@ pub(in crate::rpc) fn renew(request: proto::RenewLockRequest) -> Result<RenewLoc
             id: id?,
             token: token?,
             lease: lease?,
+            is_delay_default: request.has_default_lock_delay,
         })
     };
     violations.finish(parts())

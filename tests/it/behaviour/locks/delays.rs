@@ -6,6 +6,23 @@ use crate::support::requests::{acquire, millis, release};
 use crate::support::{Backend, Fixture, behaviour};
 
 #[behaviour(locks)]
+async fn default_applies_if_unset(backend: Backend) {
+    let mut f = frozen(backend).await;
+    let request = |resource| {
+        acquire(resource, "a")
+            .lease(LEASE)
+            .default_lock_delay(DELAY)
+    };
+    f.call(request("default")).await.acquired();
+    f.call(request("zero").lock_delay(ms(0))).await.acquired();
+    f.elapse(LEASE).await;
+    f.call(acquire("zero", "b")).await.acquired();
+    f.call(acquire("default", "b")).await.held();
+    f.elapse(DELAY).await;
+    f.call(acquire("default", "b")).await.acquired();
+}
+
+#[behaviour(locks)]
 async fn time_until_free(backend: Backend) {
     // In seconds: hold_at_least, lock_delay, the time of the release, and when the lock is free.
     // The lease is 100 s.

@@ -63,7 +63,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         ("AcquireLock" | "RenewLock", "lease") => durations(MILLISECOND, DAY),
         ("AcquireLock", "wait") => durations(Duration::ZERO, HOUR),
         (_, "hold_at_least") => durations(Duration::ZERO, DAY),
-        (_, "lock_delay") => durations(Duration::ZERO, MINUTE),
+        (_, "lock_delay" | "default_lock_delay") => durations(Duration::ZERO, MINUTE),
         (_, "max_holders") => max_holders(),
 
         (_, "all_tenants") => [good([1]), reported_as("tenant", with("tenant", "acme", bad([1])))].concat(),
@@ -76,7 +76,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         (_, "etag") => bad(["", "a\0"]),
         (_, "extend") => bad([raw(-1, 0), raw(0, 0), raw(31 * 86_400, 0)]),
         (_, "forget" | "erase_response") => good([""]),
-        (_, "keep_checkpoint" | "with_checkpoint" | "scan") => good([1]),
+        (_, "keep_checkpoint" | "with_checkpoint" | "scan" | "has_default_lock_delay") => good([1]),
         _ => panic!("add valid and invalid values for {message}.{field} to {}", file!()),
     }
 }

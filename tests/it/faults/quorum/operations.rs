@@ -70,6 +70,31 @@ async fn limits() {
 }
 
 #[tokio::test]
+async fn default_delay_fits_the_limit() {
+    let f = start().await;
+    let delayed = |resource, lease| {
+        let request = acquire(resource, "a").lease(lease);
+        request.default_lock_delay(secs(60))
+    };
+    let renewal = |resource, lease| {
+        let mut request = renew_for(resource, "a", lease);
+        request.has_default_lock_delay = true;
+        request
+    };
+    f.call(delayed("acquired", MAX_LEASE)).await.acquired();
+    f.call(delayed("renewed", secs(100))).await.acquired();
+    f.call(renewal("renewed", MAX_LEASE)).await.renewed();
+    for resource in ["acquired", "renewed"] {
+        // A plain renewal is rejected if the stored delay does not fit.
+        f.call(renew_for(resource, "a", MAX_LEASE)).await.renewed();
+    }
+    let too_long = invalid("INVALID_FIELD", &["lease"]);
+    let lease = MAX_LEASE + ms(1);
+    assert_eq!(f.error(delayed("other", lease)).await, too_long);
+    assert_eq!(f.error(renewal("renewed", lease)).await, too_long);
+}
+
+#[tokio::test]
 async fn cli_explains_its_default_delay() {
     let f = start().await;
     let shell = Shell::new(f.service.grpc);

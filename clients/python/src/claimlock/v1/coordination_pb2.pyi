@@ -278,7 +278,7 @@ class Abandoned(_message.Message):
     def __init__(self) -> None: ...
 
 class AcquireLockRequest(_message.Message):
-    __slots__ = ("tenant", "resource", "lock_token", "holder", "lease", "wait", "mode", "max_holders", "hold_at_least", "lock_delay")
+    __slots__ = ("tenant", "resource", "lock_token", "holder", "lease", "wait", "mode", "max_holders", "hold_at_least", "lock_delay", "default_lock_delay")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     RESOURCE_FIELD_NUMBER: _ClassVar[int]
     LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -289,6 +289,7 @@ class AcquireLockRequest(_message.Message):
     MAX_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     HOLD_AT_LEAST_FIELD_NUMBER: _ClassVar[int]
     LOCK_DELAY_FIELD_NUMBER: _ClassVar[int]
+    DEFAULT_LOCK_DELAY_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     resource: str
     lock_token: str
@@ -299,7 +300,8 @@ class AcquireLockRequest(_message.Message):
     max_holders: int
     hold_at_least: _duration_pb2.Duration
     lock_delay: _duration_pb2.Duration
-    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., mode: _Optional[_Union[LockMode, str]] = ..., max_holders: _Optional[int] = ..., hold_at_least: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    default_lock_delay: _duration_pb2.Duration
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., mode: _Optional[_Union[LockMode, str]] = ..., max_holders: _Optional[int] = ..., hold_at_least: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., default_lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class AcquireLockResponse(_message.Message):
     __slots__ = ("acquired", "held", "lost")
@@ -354,16 +356,18 @@ class LockHolder(_message.Message):
     def __init__(self, holder: _Optional[str] = ..., fencing_token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., trace_id: _Optional[str] = ...) -> None: ...
 
 class RenewLockRequest(_message.Message):
-    __slots__ = ("tenant", "resource", "lock_token", "lease")
+    __slots__ = ("tenant", "resource", "lock_token", "lease", "has_default_lock_delay")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     RESOURCE_FIELD_NUMBER: _ClassVar[int]
     LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    HAS_DEFAULT_LOCK_DELAY_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     resource: str
     lock_token: str
     lease: _duration_pb2.Duration
-    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., lock_token: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    has_default_lock_delay: bool
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., lock_token: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., has_default_lock_delay: _Optional[bool] = ...) -> None: ...
 
 class RenewLockResponse(_message.Message):
     __slots__ = ("renewed", "lost")
