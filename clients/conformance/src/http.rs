@@ -59,10 +59,8 @@ pub async fn run(options: &Options, is_gateway: bool) -> Result<bool> {
                 if let Some(feature) = case.in_process.as_ref().filter(|_| is_gateway) {
                     return Verdict::NotSupported(format!("a gateway has no {feature}"));
                 }
-                match run_case(&case, id, &config, &shared).await {
-                    Ok(()) => Verdict::Passed,
-                    Err(failed) => Verdict::Failed(failed),
-                }
+                let verdict = run_case(&case, id, &config, &shared).await;
+                verdict.unwrap_or_else(Verdict::Failed)
             }),
         }
     });
@@ -74,7 +72,7 @@ pub async fn run(options: &Options, is_gateway: bool) -> Result<bool> {
 /// The fixture of the cases that are not `alone`. The first of them starts it.
 type Shared = Arc<OnceCell<Result<Fixture>>>;
 
-async fn run_case(case: &Case, id: u64, config: &Config, shared: &Shared) -> Result<()> {
+async fn run_case(case: &Case, id: u64, config: &Config, shared: &Shared) -> Result<Verdict> {
     if case.alone {
         let call_timeout = case
             .call_timeout

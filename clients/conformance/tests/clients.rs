@@ -37,8 +37,10 @@ enum Gate {
     Smoke,
 }
 
-const SMOKE_FILES: [&str; 9] = [
+const SMOKE_FILES: [&str; 11] = [
+    "closing",
     "data_loss",
+    "defaults",
     "every_call",
     "first_and_replay",
     "marks_and_redirects",

@@ -289,6 +289,7 @@
       ok: {outcome: in_flight}
 
 - name: downstream key is deterministic
+  env: {CLAIMLOCK_TENANT: ""}
   steps:
     - do: begin
       with: {as: c, key: order-1001}

@@ -241,6 +241,7 @@
       ok: {claim: {state: CLAIM_STATE_COMPLETED, attempt: "1"}}
 
 - name: retry resumes from a checkpoint
+  env: {CLAIMLOCK_TENANT: ""}
   steps:
     - do: idempotent
       with: {as: w, key: order-1001}

@@ -54,6 +54,7 @@
     - {do: tryLock, with: {as: l, resource: r}, within: 3000, ok: {outcome: acquired}}
     - route: [1]
     - {do: complete, with: {of: c}, within: 3000, ok: {outcome: completed}}
+    - {do: release, with: {of: l}, within: 3000, ok: {outcome: released}}
     - driver: eof
     - {exits: 0, within: 10000}
     - {direct: GetLock, with: {resource: r}, ok: {lock: {$absent: true}}}

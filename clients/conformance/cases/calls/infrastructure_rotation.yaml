@@ -43,7 +43,7 @@
     serverEnv: {CLAIMLOCK_MAX_STREAM_DURATION: 2s}
   steps:
     - route: [1, 2]
-    - {do: tryLock, with: {as: l, resource: r, leaseMs: 60000, endOnClose: true}, ok: {outcome: acquired}}
+    - {do: tryLock, with: {as: l, resource: r, leaseMs: 60000, endOnClose: true, lockDelayMs: 0}, ok: {outcome: acquired}}
     - {do: begin, with: {as: c, key: k, leaseMs: 4500}, ok: {outcome: claimed}}
     - {do: lost, with: {of: l}, started: lock lost}
     - {do: lost, with: {of: c}, started: claim lost}

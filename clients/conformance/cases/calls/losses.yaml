@@ -204,7 +204,7 @@
 - name: crashed holder's lock awaits expiry
   steps:
     - do: tryLock
-      with: {as: a, resource: r, leaseMs: 5000}
+      with: {as: a, resource: r, leaseMs: 5000, lockDelayMs: 0}
       ok: {outcome: acquired}
     - pass: 1500
     - driver: kill
@@ -220,7 +220,7 @@
 - name: endOnClose frees lock on crash
   steps:
     - do: tryLock
-      with: {as: a, resource: r, leaseMs: 60000, endOnClose: true}
+      with: {as: a, resource: r, leaseMs: 60000, endOnClose: true, lockDelayMs: 0}
       ok: {outcome: acquired}
     - pass: 1500
     - direct: AcquireLock

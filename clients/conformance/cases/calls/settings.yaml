@@ -72,11 +72,7 @@
     - do: fork
       with: {inner: {do: tryLock, as: l, resource: r}}
       ok: {outcome: acquired}
-    # On exit, the child releases its own leases but not the parent's.
-    - direct: GetLock
-      with: {resource: r}
-      eventually: {lock: {$absent: true}}
-      within: 3000
+    # The child's exit does not end the parent's leases.
     # This much lease time remains only if the parent has renewed since the fork.
     - pass: 2000
     - direct: GetClaim

@@ -23,18 +23,31 @@
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: replay omits cookie and hop headers
+- case: replay omits credentials and hop headers
   steps:
-    - send: { as: first, do: hop, expect: { fresh: 201, headers: { Set-Cookie: any } } }
+    - send: { as: first, do: hop;credential, expect: { fresh: 201, headers: { Set-Cookie: any, Authorization: any } } }
     - send:
         expect:
           replay: first
-          headers: { Set-Cookie: none, X-Hop: none, Proxy-Authenticate: none }
+          headers: { Set-Cookie: none, Authorization: none, X-Hop: none, Proxy-Authenticate: none }
     - check: { runs: { k: 1 } }
+
+- case: stored credentials are not replayed
+  steps:
+    - claim: { as: theirs, expect: claimed }
+    - complete: { of: theirs, status: 201, headers: [[Authorization, Bearer t], [X-Auth-Token, t], [X-A, "1"]], text: done }
+    - send: { expect: { status: 201, replayed: true, headers: { Authorization: none, X-Auth-Token: none, X-A: "1" } } }
+
+- case: gateway's host digest is not replayed
+  in_process: shared keys for different hosts
+  steps:
+    - claim: { as: theirs, expect: claimed }
+    - complete: { of: theirs, status: 201, headers: [[claimlock-host-sha256, "00"]], text: done }
+    - send: { expect: { status: 201, replayed: true, headers: { claimlock-host-sha256: none } } }
 
 - case: transient headers are not stored
   steps:
-    - send: { as: first, do: hop, expect: { fresh: 201 } }
+    - send: { as: first, do: hop;credential, expect: { fresh: 201 } }
     - claim:
         expect: replay
         response:
@@ -45,6 +58,7 @@
             X-Order: ${order}
             Cache-Control: no-store
             Set-Cookie: none
+            Authorization: none
             Connection: none
             X-Hop: none
             Keep-Alive: none

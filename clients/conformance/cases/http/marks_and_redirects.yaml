@@ -11,6 +11,17 @@
     - send: { method: PUT, to: /orders/marked, keys: [], json: { item: tea, amount: 3 }, expect: { problem: key-missing } }
     - check: { runs: { put: 1, delete: 1 } }
 
+- case: every write with a key is protected
+  steps:
+    - each:
+        expect: { fresh: 201 }
+        and_again: true
+        requests:
+          - { key: put, method: PUT, to: /orders/any, json: { item: tea, amount: 3 } }
+          - { key: delete, method: DELETE, to: /orders/any, json: { item: tea, amount: 3 } }
+    - send: { method: DELETE, to: /orders/any, keys: [], json: { item: tea, amount: 3 }, expect: { status: 201, not_ours: true } }
+    - check: { runs: { put: 1, delete: 1 } }
+
 - case: handler's 307 is stored
   steps:
     - each:

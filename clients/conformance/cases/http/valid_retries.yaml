@@ -4,12 +4,26 @@
   steps:
     - each:
         requests:
-          - { do: refuse=401, expect: { status: 401, not_ours: true } }
-          - { do: refuse=429, expect: { status: 429, not_ours: true } }
-          - { to: /orders/uncertain, do: refuse=401, expect: { status: 401, not_ours: true } }
-          - { to: /orders/uncertain, do: refuse=429, expect: { status: 429, not_ours: true } }
+          - { headers: { X-Limit: "401" }, expect: { status: 401, not_ours: true } }
+          - { headers: { X-Limit: "429" }, expect: { status: 429, not_ours: true } }
+          - { to: /orders/uncertain, headers: { X-Limit: "401" }, expect: { status: 401, not_ours: true } }
+          - { to: /orders/uncertain, headers: { X-Limit: "429" }, expect: { status: 429, not_ours: true } }
     - send: { as: first, expect: { fresh: 201, headers: { X-Taken-Over: "false" } } }
     - send: { expect: { replay: first } }
+    - check: { runs: { k: 1 } }
+
+- case: handler's rejection follows the policy
+  needs: sees-handler
+  steps:
+    - each:
+        requests:
+          - { key: a, to: /orders/uncertain, do: refuse=401, expect: { status: 401, not_ours: true } }
+          - { key: a, to: /orders/uncertain, expect: { problem: uncertain } }
+          - { key: b, to: /orders/uncertain, do: refuse=429, expect: { status: 429, not_ours: true } }
+          - { key: b, to: /orders/uncertain, expect: { problem: uncertain } }
+          - { key: c, do: refuse=429, expect: { status: 429, not_ours: true } }
+          - { key: c, expect: { fresh: 201, headers: { X-Taken-Over: "true" } } }
+    - check: { runs: { a: 1, b: 1, c: 2 } }
 
 - case: late rejection keeps the key
   steps:
@@ -26,7 +40,7 @@
 - case: rejection keeps takeover flag
   steps:
     - send: { do: throw, expect: { status: 500 } }
-    - send: { do: refuse=401, expect: { status: 401 } }
+    - send: { headers: { X-Limit: "401" }, expect: { status: 401 } }
     - send: { expect: { fresh: 201, headers: { X-Taken-Over: "true" } } }
 
 - case: status setting covers rejections

@@ -16,6 +16,9 @@ pub struct Case {
     pub name: String,
     #[serde(default)]
     pub env: BTreeMap<String, String>,
+    /// The client must refuse its settings, so the driver is not expected to start.
+    #[serde(default)]
+    pub refused: bool,
     /// In seconds.
     pub call_timeout: Option<f64>,
     /// An optional command. The case is skipped if the driver responds UNSUPPORTED.
@@ -137,6 +140,7 @@ pub struct Step {
     pub driver: Option<DriverAction>,
     /// Waits for the driver to exit with this code.
     pub exits: Option<i32>,
+    pub stderr: Option<Value>,
     /// The replicas that receive new connections or requests.
     pub route: Option<Vec<usize>>,
     /// Changes the network between a replica and Redis.

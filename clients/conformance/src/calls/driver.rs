@@ -15,6 +15,8 @@ use tokio::process::{ChildStdin, ChildStdout};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+const POLICY: &str = "onLeaseOver";
+
 /// Killed on drop.
 #[derive(Debug)]
 pub struct Driver {
@@ -68,8 +70,17 @@ impl Driver {
         })
     }
 
-    /// Sends a command, and returns its ID.
-    pub async fn send(&mut self, name: &str, arguments: Value) -> Result<u64> {
+    /// Sends a command, and returns its ID. A claim's policy is TAKE_OVER unless the arguments
+    /// have one, and `null` omits it.
+    pub async fn send(&mut self, name: &str, mut arguments: Value) -> Result<u64> {
+        if let ("begin" | "idempotent", Some(arguments)) = (name, arguments.as_object_mut())
+            && arguments
+                .entry(POLICY)
+                .or_insert(json!("TAKE_OVER"))
+                .is_null()
+        {
+            arguments.remove(POLICY);
+        }
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let mut command = json!({"id": id, "do": name});
         if let (Some(command), Value::Object(arguments)) = (command.as_object_mut(), arguments) {

@@ -142,8 +142,11 @@ impl Runner {
         let mut driver = Driver::start(&config.driver, &variables, &directory.path().join("log"))?;
         // A runtime may take seconds to start, which must not count toward the first step.
         let up = async {
+            if case.refused {
+                return Ok(());
+            }
             let ready = driver.send(READY, json!({})).await?;
-            driver.response(ready, START_TIMEOUT).await
+            driver.response(ready, START_TIMEOUT).await.map(drop)
         };
         if let Err(failed) = up.await {
             // Gives it time to log the cause.
@@ -261,6 +264,10 @@ impl Runner {
             if status != Some(code) {
                 let status = status.map_or("on a signal".to_owned(), |code| format!("with {code}"));
                 return Err(Failed::new(format!("the driver exited {status}")).into());
+            }
+            if let Some(pattern) = &step.stderr {
+                let log = json!(self.driver.log());
+                match_value(pattern, Some(&log), Kind::Driver, &mut self.variables)?;
             }
         }
         Ok(())

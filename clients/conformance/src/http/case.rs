@@ -16,6 +16,8 @@ pub(super) struct Case {
     pub(super) alone: bool,
     /// Why the case needs middleware in the application's process, if it does.
     pub(super) in_process: Option<String>,
+    /// The case is skipped unless the order service has set this flag.
+    pub(super) needs: Option<String>,
     /// Requires `alone`.
     pub(super) call_timeout: Option<HumanDuration>,
     /// Extra flags for `claimlock serve`. Requires `alone`.

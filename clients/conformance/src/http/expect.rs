@@ -30,7 +30,8 @@ const KINDS: [(&str, u16, bool); 10] = [
 ];
 
 /// The headers in which a replay may differ from the original.
-const NOT_REPLAYED: [&str; 14] = [
+const NOT_REPLAYED: [&str; 15] = [
+    "authorization",
     "connection",
     "content-length",
     "date",
@@ -276,6 +277,7 @@ fn is_replay_of(first: &Response, replay: &Response) -> Result<()> {
     is_status(replay, first.status)?;
     is_replayed(replay, true)?;
     has_header(replay, "Set-Cookie", "none")?;
+    has_header(replay, "Authorization", "none")?;
     has_header(replay, "X-Hop", "none")?;
     has_header(replay, "Proxy-Authenticate", "none")?;
     if replay.body != first.body {

@@ -38,6 +38,7 @@ impl Orders {
         let mut command = child::command(command).ok_or_else(|| failed!("no command"))?;
         command
             .env("PORT", "0")
+            .env("CLAIMLOCK_TENANT", "")
             .env("CLAIMLOCK_ENDPOINT", format!("http://{claimlock}"))
             .env(
                 "CLAIMLOCK_CALL_TIMEOUT",

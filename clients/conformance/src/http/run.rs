@@ -5,11 +5,12 @@ use super::direct::{self, Grant};
 use super::expect::{Earlier, order_of, shown};
 use super::failed;
 use super::fixture::Fixture;
-use super::orders::fetch_body;
+use super::orders::{fetch, fetch_body};
 use super::text::Names;
 use super::wire::{End, Ended, Exchange, send_sequentially};
 use super::{conditions, storm};
 use crate::failed::Result;
+use crate::report::Verdict;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -28,7 +29,13 @@ pub(super) struct Run<'a> {
 }
 
 /// Stops at the first step that fails.
-pub(super) async fn run(case: &Case, id: u64, fixture: &Fixture) -> Result<()> {
+pub(super) async fn run(case: &Case, id: u64, fixture: &Fixture) -> Result<Verdict> {
+    if let Some(flag) = &case.needs {
+        let response = fetch(fixture.addr()?, "GET", &format!("/flags/{flag}")).await?;
+        if response.status == 404 {
+            return Ok(Verdict::NotSupported(format!("the flag {flag} is not set")));
+        }
+    }
     let logged = fixture.logged();
     let mut run = Run {
         fixture,
@@ -53,7 +60,7 @@ pub(super) async fn run(case: &Case, id: u64, fixture: &Fixture) -> Result<()> {
             });
         }
     }
-    Ok(())
+    Ok(Verdict::Passed)
 }
 
 fn title(step: &Step) -> String {
