@@ -27,6 +27,8 @@ export class Session {
   #streams = 0;
   #isRetired = false;
   #lastActivity = now();
+  /** Set from a request until the server sends anything. The request itself may be cancelled before a ping times out. */
+  #isUnanswered = false;
   #isPinging = false;
   #idleSince = now();
   /** Both timers stay set between calls, which is cheaper than resetting them for each one. */
@@ -107,6 +109,7 @@ export class Session {
   }
 
   recordActivity(): void {
+    this.#isUnanswered = false;
     this.#lastActivity = now();
   }
 
@@ -172,6 +175,7 @@ export class Session {
 
   #track(stream: http2.ClientHttp2Stream): void {
     this.#streams += 1;
+    this.#isUnanswered = true;
     if (!this.#pingTimer.isSet) {
       // After a long idle period, this pings immediately.
       this.#pingTimer.set(Math.max(this.#lastActivity + PING_INTERVAL, now()));
@@ -179,21 +183,16 @@ export class Session {
     stream.on("close", () => {
       this.#streams -= 1;
       if (this.#streams === 0) {
-        if (this.#isPinging) {
-          this.#pingTimer.clear();
-          this.#isPinging = false;
-        }
         this.#scheduleClose();
       }
     });
   }
 
   #checkLiveness(): void {
-    if (this.#streams === 0 || this.#session.destroyed) {
-      return;
-    }
     if (this.#isPinging) {
       this.#session.destroy(new Error("connection lost: ping timed out"));
+    }
+    if (this.#session.destroyed || (this.#streams === 0 && !this.#isUnanswered)) {
       return;
     }
     const pingAt = this.#lastActivity + PING_INTERVAL;
@@ -206,7 +205,7 @@ export class Session {
     const acknowledged = (error: Error | null): void => {
       if (error === null && this.#isPinging) {
         this.#isPinging = false;
-        this.#lastActivity = now();
+        this.recordActivity();
         this.#pingTimer.set(this.#lastActivity + PING_INTERVAL);
       }
     };
