@@ -3,7 +3,7 @@
 -- A function that turns off enable_seqscan also turns off jit. Otherwise an unavoidable scan, as in a row security policy,
 -- would seem so expensive that every statement was compiled.
 
-CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 4';
+CREATE OR REPLACE FUNCTION claimlock_schema_version() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 5';
 
 CREATE OR REPLACE FUNCTION claimlock_raise(code text, message text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN

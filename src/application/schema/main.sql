@@ -1,4 +1,4 @@
--- Claimlock's application schema, version 4, for steps, resumable functions and fence. Requires PostgreSQL 13 or newer.
+-- Claimlock's application schema, version 5, for steps, resumable functions and fence. Requires PostgreSQL 13 or newer.
 -- It is one statement, is safe to apply again, upgrades an older version in use, and never replaces a newer one.
 DO $schema$
 DECLARE
@@ -13,7 +13,7 @@ BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('claimlock_schema'));
 IF to_regproc('claimlock_schema_version') IS NOT NULL THEN
   old_version := claimlock_schema_version();
-  IF old_version > 4 THEN
+  IF old_version > 5 THEN
     RETURN;
   END IF;
 END IF;

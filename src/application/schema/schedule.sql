@@ -19,32 +19,50 @@
 CREATE OR REPLACE FUNCTION claimlock_take_any(function_names text, running text) RETURNS text LANGUAGE plpgsql SET lock_timeout = '4s'
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
-  names text[] := array(SELECT jsonb_array_elements_text(function_names::jsonb));
-  skipped_ids text[];
+  running_ids text[];
   has_new_run boolean;
   has_lone_run boolean;
   slow_runs int;
   latest_takeover timestamptz;
+  function_name text;
+  queue refcursor;
+  queues refcursor[];           -- for each name, its due functions, oldest first
+  heads claimlock_resumables[]; -- the row that each queue is at, whose columns are NULL at the end
+  oldest int;                   -- the subscript of f in both arrays
   f claimlock_resumables;
+  lock_waits timestamptz[];
   delay_ms float8;
   wait_ms float8;
   is_alone boolean;
   taken_over_at timestamptz;
-  is_held_back boolean;
   hidden text;
   warning text;
+  reply text;
 BEGIN
   SELECT coalesce(array_agg(t.id), '{}'), bool_or(t.new_until > now()), bool_or(t.new_until > now() AND t.is_alone),
     count(*) FILTER (WHERE t.new_until <= now()), max(t.new_until) FILTER (WHERE t.is_alone)
-  INTO skipped_ids, has_new_run, has_lone_run, slow_runs, latest_takeover
+  INTO running_ids, has_new_run, has_lone_run, slow_runs, latest_takeover
   FROM jsonb_array_elements_text(running::jsonb) AS ticket,
     jsonb_to_record(ticket::jsonb) AS t (id text, is_alone boolean, new_until timestamptz);
-  WHILE has_lone_run IS NOT TRUE LOOP
-    SELECT due.* INTO f FROM unnest(names) AS function_name, LATERAL (
-      SELECT * FROM claimlock_resumables WHERE name = function_name AND due_at < now() AND id <> ALL (skipped_ids)
-      ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED
-    ) AS due ORDER BY due.due_at LIMIT 1;
+  -- Merging a cursor for each name reads a row once, and locks it only when it is reached. One query for all names would sort
+  -- every due function, and a query for each row would read those that are held back again.
+  FOR function_name IN SELECT DISTINCT jsonb_array_elements_text(function_names::jsonb) WHERE has_lone_run IS NOT TRUE LOOP
+    queue := NULL;
+    OPEN queue FOR SELECT * FROM claimlock_resumables WHERE name = function_name AND due_at < now() AND id <> ALL (running_ids)
+      ORDER BY due_at FOR UPDATE SKIP LOCKED;
+    FETCH queue INTO f;
+    queues := queues || queue;
+    heads := heads || f;
+  END LOOP;
+  WHILE reply IS NULL LOOP
+    IF oldest IS NOT NULL THEN
+      queue := queues[oldest];
+      FETCH queue INTO f;
+      heads[oldest] := f;
+    END IF;
+    SELECT n INTO oldest FROM generate_subscripts(heads, 1) AS n WHERE heads[n].id IS NOT NULL ORDER BY heads[n].due_at LIMIT 1;
     EXIT WHEN NOT FOUND;
+    f := heads[oldest];
     delay_ms := (f.step->'delay_ms')::float8;
     IF NOT claimlock_has_begun(f) THEN
       hidden := claimlock_hidden_steps(f);
@@ -62,23 +80,21 @@ BEGIN
       -- An operator who makes the function due has reset its tries, and overrides both rules.
       IF is_alone AND f.tries > 0 THEN
         taken_over_at := (f.step->>'taken_over_at')::timestamptz;
-        is_held_back := (taken_over_at IS NOT NULL OR slow_runs >= 7)
+        CONTINUE WHEN (taken_over_at IS NOT NULL OR slow_runs >= 7)
           AND latest_takeover > claimlock_after(-least(greatest(delay_ms, 1000) * 4 ^ least(slow_runs, 7), 1e12));
-        IF taken_over_at IS NOT NULL AND is_held_back IS NOT TRUE THEN
+        -- Reading pg_locks briefly blocks the lock manager, so a poll does it at most once.
+        IF taken_over_at IS NOT NULL AND lock_waits IS NULL THEN
           BEGIN
             -- These columns show every role's sessions. PostgreSQL 13 lacks waitstart, and so this rule.
-            is_held_back := EXISTS (
-              SELECT FROM pg_locks AS l JOIN pg_stat_activity USING (pid) WHERE NOT granted AND datname = current_database()
-                AND (to_json(l)->>'waitstart')::timestamptz BETWEEN taken_over_at AND f.due_at
+            lock_waits := array(
+              SELECT (to_json(l)->>'waitstart')::timestamptz FROM pg_locks AS l JOIN pg_stat_activity USING (pid)
+              WHERE NOT granted AND datname = current_database()
             );
           EXCEPTION WHEN insufficient_privilege THEN
-            NULL; -- An administrator has revoked access to these views.
+            lock_waits := '{}'; -- An administrator has revoked access to these views.
           END;
         END IF;
-        IF is_held_back THEN
-          skipped_ids := skipped_ids || f.id;
-          CONTINUE;
-        END IF;
+        CONTINUE WHEN EXISTS (SELECT FROM unnest(lock_waits) AS wait_start WHERE wait_start BETWEEN taken_over_at AND f.due_at);
       END IF;
       EXIT WHEN is_alone AND has_new_run;
       -- The jitter separates slow functions that have died together.
@@ -88,14 +104,17 @@ BEGIN
           ELSE step || jsonb_strip_nulls(jsonb_build_object('is_unreported', true, 'taken_over_at', CASE WHEN is_alone THEN now() END)) END
       WHERE id = f.id;
       -- A resumer may replay steps after the claim's retention, so it gets no warning about that.
-      RETURN json_build_object('action', 'run', 'input', f.input, 'warning', warning,
+      reply := json_build_object('action', 'run', 'input', f.input, 'warning', warning,
         'step', f.step - '{retention_ms,is_unreported,taken_over_at,last_error}'::text[]
           || jsonb_build_object('attempt', gen_random_uuid(), 'is_resumed', true),
         'ticket', json_build_object('id', f.id, 'tries', f.tries + 1, 'is_alone', is_alone,
           'new_until', claimlock_after(least(greatest(delay_ms, 1000), 10000)))::text);
     END IF;
   END LOOP;
-  RETURN json_strip_nulls(json_build_object('action', 'none', 'warning', warning));
+  FOREACH queue IN ARRAY coalesce(queues, '{}') LOOP
+    CLOSE queue;
+  END LOOP;
+  RETURN coalesce(reply, json_strip_nulls(json_build_object('action', 'none', 'warning', warning))::text);
 END $$;
 
 -- resume, for one name.

@@ -20,6 +20,7 @@ SCHEMA = subprocess.check_output([_BINARY, "schema"], text=True)
 SCHEMA_1 = (ROOT / "tests/compat/v4/schema.sql").read_text()
 SCHEMA_2 = (ROOT / "tests/compat/v5/schema.sql").read_text()
 SCHEMA_3 = (ROOT / "tests/compat/v6/schema.sql").read_text()
+SCHEMA_4 = (ROOT / "tests/compat/v7/schema.sql").read_text()
 ORDERS = "CREATE TABLE orders (id serial PRIMARY KEY, key text NOT NULL); CREATE INDEX ON orders (key);"
 # As many finished checkouts as the parameter says, over the last 70 days. Ten of their calls are pending.
 HISTORY = """

@@ -2,17 +2,22 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import datetime, timedelta
 from uuid import uuid4
 
 import pytest
-from database import DUE, SCHEMA, SCHEMA_1, SCHEMA_3, fails
+from database import DUE, SCHEMA, SCHEMA_1, SCHEMA_3, SCHEMA_4, fails
 from runs import take
 from support import until
 
 MINUTE = 60_000
 WAIT = "SELECT round(extract(epoch FROM due_at - now()) / 60)::int FROM claimlock_resumables"
+# Turns the rows of DUE into takeovers that have not reported, under two names. They became due at the same moment.
+TAKEN_OVER = """
+UPDATE claimlock_resumables SET name = CASE WHEN id < '8' THEN 'f' ELSE 'g' END, tries = 2, due_at = now(),
+  step = step || jsonb_build_object('is_unreported', true, 'taken_over_at', now() - interval '1 hour')
+"""
 
 
 @pytest.fixture
@@ -248,6 +253,37 @@ def test_only_a_background_poll_stops_waiting_for_a_locked_table(db, poll, sqlst
         other.execute("LOCK claimlock_effects, claimlock_resumables")
         with fails(sqlstate):
             db.value(f"SELECT claimlock_{poll}")
+
+
+def test_poll_locks_no_row_beyond_the_next_of_each_name(db, begin):
+    for key, name in zip("abcde", "fffgg", strict=True):
+        begin(key, function=name)
+    make_due(db, *"abcde")
+    unlocked = "SELECT string_agg(id, '' ORDER BY id) FROM (TABLE claimlock_resumables FOR UPDATE SKIP LOCKED) AS free"
+    with db.another() as other, db.transaction():
+        assert id_of(take_any(db, names=["f", "g", "f"])) == "a"
+        assert db.value("SELECT count(*) FROM pg_cursors WHERE name <> ''") == 0
+        assert other.value(unlocked) == "bce"
+        assert id_of(take_any(other, names=["f", "g"])) == "b"
+
+
+@pytest.mark.parametrize("schema", [SCHEMA, SCHEMA_4], ids=["current", "control"])
+@pytest.mark.parametrize("cause", ["takeover", "lock wait", "given up"])
+def test_poll_reads_each_skipped_function_once(create, begin, schema, cause):
+    """Counts index entries, which unlike time do not depend on the machine."""
+    db, functions = create(SCHEMA_4, schema), 200
+    db.execute(DUE, [functions])
+    begin("last", db=db)
+    running = [aged('{"id": "other", "is_alone": true}', 0.1)] if cause == "takeover" else []
+    reads = "SELECT pg_stat_get_xact_tuples_returned('claimlock_resumables_due'::regclass)"
+    with lock_wait(db) if cause == "lock wait" else nullcontext():
+        db.execute(TAKEN_OVER + (", give_up_at = now()" if cause == "given up" else "") + " WHERE id <> 'last'")
+        db.execute("UPDATE claimlock_resumables SET due_at = now() WHERE id = 'last'")
+        with db.transaction():
+            before = db.value(reads)
+            assert id_of(take_any(db, *running, names=["f", "g"])) == "last"
+            count = db.value(reads) - before
+    assert (functions <= count <= 2 * functions) == (schema == SCHEMA), count
 
 
 def test_take_does_not_grow_with_the_backlog(create):

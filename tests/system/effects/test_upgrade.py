@@ -5,11 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3, fails
+from database import HISTORY, ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3, SCHEMA_4, fails
 from runs import HOUR, Run
 from support import run, until
 
+# The versions that lack a column, so that their upgrade locks the table.
 OLD = {1: SCHEMA_1, 2: SCHEMA_2, 3: SCHEMA_3}
+RELEASED = OLD | {4: SCHEMA_4}
 # The role owns nothing, and may call only the functions that exist now.
 PRIVILEGES = """
 DO 'BEGIN CREATE ROLE application LOGIN; EXCEPTION WHEN duplicate_object THEN NULL; END';
@@ -99,7 +101,7 @@ def test_under_load(create, step, version):
     assert owner.value("SELECT has_function_privilege('application', 'claimlock_withdraw(text)', 'EXECUTE')")
 
 
-@pytest.mark.parametrize("old", OLD.values(), ids=OLD)
+@pytest.mark.parametrize("old", RELEASED.values(), ids=RELEASED)
 def test_every_path_of_a_step_keeps_its_privileges(create, step, old):
     db = create(old, ORDERS, PRIVILEGES, SCHEMA)
     db.execute("SET ROLE application")
@@ -164,7 +166,16 @@ def test_blocked_upgrade_changes_nothing(create, version):
     assert db.value("SELECT claimlock_schema_version()") == version
 
 
-@pytest.mark.parametrize("old", OLD.values(), ids=OLD)
+def test_version_4_is_upgraded_beside_an_open_transaction(create, step):
+    db = create(SCHEMA_4)
+    with db.another() as worker, worker.transaction():
+        worker.once(step(version=4))
+        db.execute("SET statement_timeout = '30s'")
+        db.execute(SCHEMA)
+    assert db.once(step(version=4))["action"] == "replay"
+
+
+@pytest.mark.parametrize("old", RELEASED.values(), ids=RELEASED)
 def test_upgraded_schema_equals_a_new_one(postgres, old):
     def dump(*scripts):
         text = run("pg_dump", "--schema-only", "--no-privileges", postgres.create_database(*scripts))
@@ -175,4 +186,4 @@ def test_upgraded_schema_equals_a_new_one(postgres, old):
 
 
 def test_old_script_changes_nothing(create):
-    assert create(SCHEMA, *OLD.values()).value("SELECT claimlock_schema_version()") == 4
+    assert create(SCHEMA, *RELEASED.values()).value("SELECT claimlock_schema_version()") == 5
