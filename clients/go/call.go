@@ -197,6 +197,9 @@ func (c *Client) attempt(
 	failure := rpcError(err)
 	// A proxy's own gRPC status has trailers, if only the content type.
 	failure.isResponse = failure.Reason != "" || len(trailer) > 0 || strings.HasPrefix(failure.Message, "unexpected HTTP status")
+	if failure.Code == codes.Unauthenticated || failure.Is(ErrUnavailable) && !failure.isResponse {
+		failure.hint = c.ignoredVariables
+	}
 	// gRPC sets the peer once it has opened a stream.
 	failure.noEffect = failure.noEffect || server.Addr == nil
 	if failure.Reason == "" && time.Until(deadline) < minAttemptTime && failure.Is(ErrUnavailable) {

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
+	"github.com/claimlock/claimlock/clients/go/internal/httpmsg"
 )
 
 // A Claim is the right to do the work of one key. It is renewed until it is completed, abandoned or lost.
@@ -73,6 +74,7 @@ func (c *Client) begin(ctx, parent context.Context, request Request, runsWork bo
 		duration:   request.Lease,
 		renewUnary: func(ctx context.Context) error { return claim.renew(ctx, nil, 0) },
 		onClose:    claim.onClose,
+		scoped:     runsWork,
 	}
 	claim.lease.working.Store(runsWork)
 	var (
@@ -130,7 +132,7 @@ func (c *Claim) acquire(ctx context.Context, request *pb.ClaimRequest) (grant, *
 		return grant{sent, claimed.LeaseLeft.AsDuration()}, nil, nil
 	case *pb.ClaimResponse_Replay:
 		if outcome.Replay.Response != nil {
-			return grant{}, outcome.Replay.Response, errCompleted
+			return grant{}, httpmsg.WithoutCredentials(outcome.Replay.Response), errCompleted
 		}
 		err = ErrResponseGone
 	case *pb.ClaimResponse_InFlight:
@@ -168,9 +170,12 @@ func (c *Claim) checkHeld() error {
 // DownstreamKey returns an idempotency key for another service, such as a payment provider. It depends only on the
 // tenant, scope, key and name, so it is the same for every attempt and in every Claimlock client.
 //
-// It differs between a client that leaves the tenant unset and one that sets "default", although they share the claim,
-// so a takeover between them can repeat the effect. Use [Claim.Reference] in new code.
+// It differs between [EmptyTenant] and "default", although they share the claim. It therefore panics with [ErrUsage]
+// unless the tenant is configured, even as empty. Use [Claim.Reference] in new code.
 func (c *Claim) DownstreamKey(name string) string {
+	if !c.lease.client.tenantConfigured {
+		panic(errTenantNotConfigured)
+	}
 	c.used.Store(true)
 	return hashParts("claimlock-downstream-1", c.lease.client.tenant, c.ref.Scope, c.ref.Key, name)
 }
@@ -244,8 +249,8 @@ type CompleteOptions struct {
 // Complete stores the result of the work, which may be nil. It succeeds after the lease has expired, unless another
 // caller has taken over. After any error other than [ErrLeaseLost], the claim is still held: call Complete again.
 //
-// The exception is a [Once] or [CallOnce] whose outcome is unknown. Complete then abandons the claim, and returns that
-// step's error.
+// The exception is a [Once] or [CallOnce] whose outcome is unknown, as while the transaction of Once is open. Complete
+// then abandons the claim, and returns that step's error.
 func (c *Claim) Complete(ctx context.Context, response *Response, options CompleteOptions) error {
 	request := c.completion(response, options)
 	if err := c.setResult(request); err != nil {
@@ -257,7 +262,7 @@ func (c *Claim) Complete(ctx context.Context, response *Response, options Comple
 
 // setResult fails if a step is unresolved. Every completion needs the result, also in the background and on Close.
 func (c *Claim) setResult(request *pb.CompleteRequest) error {
-	if err := c.steps.close().err; err != nil {
+	if err := c.steps.closeForResult().err; err != nil {
 		return err
 	}
 	c.result.Store(request)
@@ -267,7 +272,7 @@ func (c *Claim) setResult(request *pb.CompleteRequest) error {
 func (c *Claim) completion(response *Response, options CompleteOptions) *pb.CompleteRequest {
 	request := &pb.CompleteRequest{
 		Tenant: c.lease.client.tenant, Scope: c.ref.Scope, Key: c.ref.Key, ClaimToken: c.ref.ClaimToken,
-		Response: response, Receipt: c.receipt, Retention: optionalDuration(options.Retention),
+		Response: httpmsg.WithoutCredentials(response), Receipt: c.receipt, Retention: optionalDuration(options.Retention),
 	}
 	if response != nil {
 		request.ResponseRetention = optionalDuration(cmp.Or(options.ResponseRetention, c.responseRetention))

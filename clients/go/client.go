@@ -28,15 +28,17 @@ const (
 
 // A Client is safe for concurrent use. Create one per process, and close it before the process exits.
 type Client struct {
-	tenant      string
-	timeout     time.Duration
-	credentials *credentialSource
-	pool        *pool
-	renewals    *pool        // Keeps renewals from queueing behind other calls.
-	otherCalls  atomic.Int64 // Calls in progress, except renewals.
-	breaker     breaker
-	limiter     limiter
-	shedsLoad   bool
+	tenant           string
+	tenantConfigured bool // Even if it is empty.
+	ignoredVariables string
+	timeout          time.Duration
+	credentials      *credentialSource
+	pool             *pool
+	renewals         *pool        // Keeps renewals from queueing behind other calls.
+	otherCalls       atomic.Int64 // Calls in progress, except renewals.
+	breaker          breaker
+	limiter          limiter
+	shedsLoad        bool
 
 	lifetime
 	setClosing, setClosed context.CancelFunc
@@ -58,13 +60,14 @@ type lifetime struct {
 
 var resumerLifetime = &lifetime{closing: context.Background(), closed: context.Background()}
 
-// New returns a client that connects on first use. It ignores the environment; see [FromEnv].
+// New returns a client that connects on first use. It does not take its settings from the environment; see [FromEnv].
+// If CLAIMLOCK_TENANT is set and not empty, it requires [Config.Tenant].
 func New(config Config) (*Client, error) {
 	if config.CallTimeout < 0 {
 		return nil, fmt.Errorf("claimlock: negative call timeout %v", config.CallTimeout)
 	}
-	targets, secure, err := parseEndpoints(cmp.Or(config.Endpoint, "http://127.0.0.1:7420"))
-	if err != nil {
+	targets, secure, err := config.parseEndpoints()
+	if err := cmp.Or(err, config.checkTenant()); err != nil {
 		return nil, fmt.Errorf("claimlock: %w", err)
 	}
 	credentials, err := newCredentialSource(config, secure)
@@ -72,12 +75,16 @@ func New(config Config) (*Client, error) {
 		return nil, fmt.Errorf("claimlock: %w", err)
 	}
 	c := &Client{
-		tenant:      config.Tenant,
-		timeout:     cmp.Or(config.CallTimeout, 10*time.Second),
-		credentials: credentials,
-		shedsLoad:   !config.DisableLoadShedding,
-		pool:        newPool(targets, config.DialOptions),
-		leases:      map[*lease]struct{}{},
+		tenantConfigured: config.Tenant != "",
+		ignoredVariables: config.ignoredVariables(),
+		timeout:          cmp.Or(config.CallTimeout, 10*time.Second),
+		credentials:      credentials,
+		shedsLoad:        !config.DisableLoadShedding,
+		pool:             newPool(targets, config.DialOptions),
+		leases:           map[*lease]struct{}{},
+	}
+	if config.Tenant != EmptyTenant {
+		c.tenant = config.Tenant
 	}
 	c.renewals = c.pool.secondary()
 	c.closing, c.setClosing = context.WithCancel(context.Background())
@@ -85,22 +92,23 @@ func New(config Config) (*Client, error) {
 	return c, nil
 }
 
-// Close cancels the context of every claim and lock, releases the locks, and abandons unfinished claims with an
-// unknown effect. Results that are not stored yet are retried. Close takes at most the call timeout. It returns the
-// first of these calls that failed; that lease then expires. It also retries what [CallOnce] could not write, and logs
-// a failure, so close the database's pool afterwards.
+// Close stops all renewals, and cancels the context of every claim and lock. Those from [Client.Begin], [Client.Lock],
+// [Client.TryLock] and [Client.LockAll] are left to expire, because their work may still be running.
 //
-// Work that the client runs, as in [Do], [Client.WithLock] or middleware, gets up to 2 s to return. If it is still
-// running then, its lease is left to expire and Close returns an error. Shut down servers and schedulers first.
+// Work that the client runs, as in [Do], [Client.WithLock] or middleware, gets up to 2 s to return. Its lock is then
+// released, or its unfinished claim abandoned. If it is still running, its lease is left to expire and Close returns an
+// error. Shut down servers and schedulers first.
 //
-// A lock with a [LockOptions.FixedLease] is released only if it belongs to such work.
+// Results that are not stored yet are retried. Close takes at most the call timeout. It returns the first of its calls
+// that failed; that lease then expires. It also retries what [CallOnce] could not write, and logs a failure, so close
+// the database's pool afterwards.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
 		c.mu.Lock()
 		c.setClosing()
 		for l := range c.leases {
 			l.loseLocked(&LeaseLostError{Reason: LossReleased, Detail: "the client was closed"})
-			if !l.isManagedLocked() && !l.working.Load() {
+			if !l.scoped && !l.undelivered && !l.completing.Load() {
 				continue
 			}
 			c.tasks.Go(func() {

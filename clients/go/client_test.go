@@ -10,10 +10,10 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	"github.com/claimlock/claimlock/clients/go/internal/testserver"
@@ -34,6 +34,12 @@ func TestFromEnvValidatesSettings(t *testing.T) {
 		{"CREDENTIAL_FILE=missing", "missing"},
 		{"CLIENT_CERT_FILE=go.mod", "requires both"},
 		{"ENDPOINT=https://127.0.0.1:1 CA_FILE=go.mod", "no certificates"},
+		{"ENDPOINT=http://LOCALHOST,http://[::ffff:127.0.0.2],http://0.0.0.0 CREDENTIAL=a", ""},
+		{"ENDPOINT=http://a.invalid", ""},
+		{"ENDPOINT=http://localhost,http://a.invalid CREDENTIAL_FILE=go.mod", "Insecure: true"},
+		{"ENDPOINT=http://a.invalid CA_FILE=go.mod INSECURE=false", "Insecure: true"},
+		{"ENDPOINT=http://a.invalid CA_FILE=go.mod INSECURE=maybe", "invalid CLAIMLOCK_INSECURE"},
+		{"ENDPOINT=http://a.invalid CREDENTIAL=a INSECURE=True", ""},
 	} {
 		t.Run(test.variables, func(t *testing.T) {
 			for variable := range strings.SplitSeq(test.variables, " ") {
@@ -48,6 +54,34 @@ func TestFromEnvValidatesSettings(t *testing.T) {
 				t.Errorf("got error %v, want %q", err, test.want)
 			}
 		})
+	}
+}
+
+func TestTenantIsNotIgnored(t *testing.T) {
+	t.Setenv("CLAIMLOCK_TENANT", "acme")
+	if _, err := claimlock.New(claimlock.Config{}); err == nil || !strings.Contains(err.Error(), `Tenant: "acme"`) {
+		t.Errorf("got %v, want the options to add", err)
+	}
+	empty, err := claimlock.FromEnv(claimlock.Config{Tenant: claimlock.EmptyTenant})
+	must(t, err)
+	defer empty.Close()
+	request := claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
+	claim, _, err := empty.Begin(t.Context(), request)
+	must(t, err)
+	claim.DownstreamKey("payment") // Does not panic.
+	for tenant, want := range map[string]error{claimlock.EmptyTenant: claimlock.ErrInFlight, "default": claimlock.ErrInFlight, "acme": nil} {
+		if _, _, err := newClient(t, claimlock.Config{Tenant: tenant}).Begin(t.Context(), request); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", tenant, err, want)
+		}
+	}
+}
+
+func TestErrorNamesIgnoredVariablesOnOneLine(t *testing.T) {
+	t.Setenv("CLAIMLOCK_CREDENTIAL", "s3cret")
+	client := newClient(t, withHook(func(context.Context, string) error { return status.Error(codes.Unauthenticated, "a\n\x1b\u0085\u2028") }))
+	_, err := client.TryLock(t.Context(), "r", claimlock.LockOptions{})
+	if want := `a\n\x1b\u0085\u2028 (New ignored CLAIMLOCK_CREDENTIAL; FromEnv reads the environment)`; err == nil || !strings.HasSuffix(err.Error(), want) {
+		t.Errorf("got %v, want %s", err, want)
 	}
 }
 
@@ -80,7 +114,7 @@ func TestShortWorkCostsTwoCallsWithoutTheCallersMetadata(t *testing.T) {
 		return nil
 	}))
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", "for another service")
-	_, _, err := claimlock.Do(ctx, client, claimlock.Request{Key: rand.Text()}, returning(1))
+	_, _, err := claimlock.Do(ctx, client, claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}, returning(1))
 	must(t, err)
 	must(t, client.WithLock(ctx, rand.Text(), claimlock.LockOptions{}, func(context.Context, *claimlock.Lock) error { return nil }))
 	must(t, client.Close())
@@ -110,6 +144,7 @@ func TestCloseEndsHoldersAndWaiters(t *testing.T) {
 	if _, err := client.TryLock(t.Context(), resource, claimlock.LockOptions{}); !errors.Is(err, claimlock.ErrClosed) {
 		t.Errorf("new call: got %v, want ErrClosed", err)
 	}
-	_, err = other.Lock(t.Context(), resource, claimlock.LockOptions{Wait: 10 * time.Second})
-	must(t, err)
+	if waiters := queueLength(t, other, resource); waiters != 0 { // The lock is left to expire.
+		t.Errorf("got %d waiters, want none", waiters)
+	}
 }

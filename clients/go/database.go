@@ -3,8 +3,12 @@ package claimlock
 import (
 	"cmp"
 	"context"
+	"database/sql"
+	"errors"
 	"fmt"
 	"reflect"
+	"strings"
+	"time"
 )
 
 type databaseKind int
@@ -28,6 +32,19 @@ type database struct {
 
 // isShared is false if the handle belongs to the handler, so that it must not be used after CallOnce has returned.
 func (db database) isShared() bool { return db.kind == kindPool || db.saysPool }
+
+// isOpenTransaction reports whether a transaction that has written is still open. After its end, a driver refuses
+// the statement without sending it.
+func (db database) isOpenTransaction() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	id, err := db.QueryText(ctx, "SELECT coalesce(CAST(pg_current_xact_id_if_assigned() AS text), '')")
+	if db.kind == kindExecutor { // Its refusal is not recognizable.
+		return id != "" || sqlState(err) == "25P02"
+	}
+	const pgxClosed = "tx is closed" // The message of pgx.ErrTxClosed.
+	return err == nil || !errors.Is(err, sql.ErrTxDone) && !strings.Contains(err.Error(), pgxClosed)
+}
 
 func databaseOf(handle any) (db database, err error) {
 	if executor, ok := handle.(Executor); ok {

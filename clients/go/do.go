@@ -25,9 +25,9 @@ const (
 // is cancelled when ctx is, or when the claim is lost.
 //
 // The result is stored as JSON, and the first caller receives the same decoded value as a replay. A *[Response] is
-// stored unchanged. If the work succeeded but its result was not stored, Do returns the result with [ErrNotStored].
-// That includes a result that [Request.JSON] would refuse. A number in an interface is decoded as a float64, or, if
-// that would change it, as an int64, uint64 or json.Number.
+// stored as it is. If the work succeeded but its result was not stored, Do returns the result with [ErrNotStored].
+// That includes a nonzero struct with only unexported fields. A replay whose member was renamed is [ErrResponseGone].
+// A number in an interface is decoded as a float64, or, if that would change it, as an int64, uint64 or json.Number.
 //
 // If work returns an error or panics, the claim is abandoned and [Request.OnLeaseOver] applies, unless work called
 // [Claim.SetNoEffect]. It is also abandoned if the outcome of a [Once] or [CallOnce] is unknown, and Do returns that
@@ -40,18 +40,21 @@ func Do[T any](
 		return result, false, err
 	}
 	if replay != nil {
-		result, err = decodeResult[T](replay)
+		stored, err := decodeResult[T](replay)
+		if _, isRaw := any(stored).(*Response); err == nil && !isRaw {
+			err = jsonvalue.CheckRenames(replay.Body, stored)
+		}
 		if err != nil {
 			return result, false, fmt.Errorf("%w: %w", ErrResponseGone, err)
 		}
-		return result, true, nil
+		return stored, true, nil
 	}
 	defer claim.abandonUnlessFinished(ctx, "the work failed")
 	if err := claim.checkBeforeWork(); err != nil {
 		return result, false, err
 	}
 	result, err = work(claim.Context(), claim)
-	if unresolved := claim.steps.close().err; unresolved != nil && !errors.Is(err, unresolved) {
+	if unresolved := claim.steps.closeForResult().err; unresolved != nil && !errors.Is(err, unresolved) {
 		var zero T
 		return zero, false, errors.Join(unresolved, err)
 	}

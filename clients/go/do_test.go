@@ -5,8 +5,10 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"math"
 	"math/big"
+	"net/netip"
 	"reflect"
 	"sync"
 	"sync/atomic"
@@ -16,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/dynamicpb"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
@@ -50,7 +53,7 @@ func TestWhatARetryGetsAfterTheFirstAttempt(t *testing.T) {
 		},
 		"only nested work had no effect": {
 			work: func(ctx context.Context, _ *claimlock.Claim, _ func()) (any, error) {
-				_, _, err := claimlock.Do(ctx, client, claimlock.Request{Key: rand.Text()}, func(_ context.Context, inner *claimlock.Claim) (any, error) {
+				_, _, err := claimlock.Do(ctx, client, claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}, func(_ context.Context, inner *claimlock.Claim) (any, error) {
 					inner.SetNoEffect()
 					return nil, failed
 				})
@@ -90,7 +93,7 @@ func TestWhatARetryGetsAfterTheFirstAttempt(t *testing.T) {
 
 func TestResultsHaveTheFormatOfTheOtherClients(t *testing.T) {
 	client := newClient(t, claimlock.Config{})
-	request := claimlock.Request{Key: rand.Text()}
+	request := claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
 	_, _, err := claimlock.Do(t.Context(), client, request, returning(map[string]int64{"id": math.MaxInt64}))
 	must(t, err)
 	_, stored, err := client.Begin(t.Context(), request)
@@ -111,7 +114,7 @@ func TestResultsHaveTheFormatOfTheOtherClients(t *testing.T) {
 		"another type":  {want, claimlock.ErrResponseGone},
 		"HTTP response": {&claimlock.Response{Status: 201, Body: []byte("1")}, claimlock.ErrResponseGone},
 	} {
-		request := claimlock.Request{Key: rand.Text()}
+		request := claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
 		_, _, err := claimlock.Do(t.Context(), client, request, returning(test.stored))
 		must(t, err)
 		if value, _, err := claimlock.Do(t.Context(), client, request, returning(7)); value != 0 || !errors.Is(err, test.err) {
@@ -135,7 +138,7 @@ func TestFinishedWorkIsNeverAbandoned(t *testing.T) {
 				}
 				return nil
 			}))
-			request := claimlock.Request{Key: rand.Text(), Wait: 10 * time.Second}
+			request := claimlock.Request{Key: rand.Text(), Wait: 10 * time.Second, OnLeaseOver: claimlock.TakeOver}
 			claim, _, err := client.Begin(t.Context(), request)
 			must(t, err)
 			if claim.Complete(t.Context(), &claimlock.Response{Body: []byte("done")}, claimlock.CompleteOptions{}) == nil {
@@ -157,7 +160,9 @@ func TestInvalidRequestsRunNothing(t *testing.T) {
 		"not JSON":           {Key: "k", JSON: math.Inf(1)},
 		"not UTF-8":          {Key: "\xff"},
 		"negative retention": {Key: "k", ResponseRetention: -1},
+		"nil scope":          {Key: "k", Scope: fmt.Sprint(nil)},
 	} {
+		request.OnLeaseOver = claimlock.TakeOver
 		if _, _, err := claimlock.Do(t.Context(), client, request, returning(1)); err == nil || errors.Is(err, claimlock.ErrUnavailable) {
 			t.Errorf("%s: got %v, want a rejection", name, err)
 		}
@@ -175,16 +180,17 @@ func TestDroppedContentIsRefused(t *testing.T) {
 		base
 		sync.Mutex
 		Ignored money `json:"-"`
-		cache   int
+		cache   int   `json:"-"`
+		mu      *sync.Mutex
 	}
 	client := newClient(t, claimlock.Config{})
 	for refused, values := range map[bool][]any{
 		true:  {money{cents: 1}, &struct{ Total money }{money{1}}, map[string]any{"a": []*money{{1}}}, struct{ money }{money{1}}, *big.NewInt(1), stamped{time.Now(), 1}},
-		false: {&order{base: base{1}, cache: 1}, struct{ Unset money }{}, stamped{Time: time.Now()}, struct{}{}, time.Now(), struct{ time.Time }{}, []big.Int{{}}, (*money)(nil), &pb.Header{Name: "a"}, &pb.Abandoned{}},
+		false: {&order{base: base{1}, cache: 1, mu: new(sync.Mutex)}, struct{ Unset money }{}, stamped{Time: time.Now()}, struct{}{}, time.Now(), struct{ time.Time }{}, []big.Int{{}}, (*money)(nil), &pb.Header{Name: "a"}, &pb.Abandoned{}},
 	} {
 		for _, value := range values {
-			_, _, asRequest := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text(), JSON: value}, returning(1))
-			_, _, asResult := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text()}, returning(value))
+			_, _, asRequest := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text(), JSON: value, OnLeaseOver: claimlock.TakeOver}, returning(1))
+			_, _, asResult := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}, returning(value))
 			if (asRequest != nil) != refused || errors.Is(asResult, claimlock.ErrNotStored) != refused {
 				t.Errorf("%T: got %v and %v", value, asRequest, asResult)
 			}
@@ -192,8 +198,54 @@ func TestDroppedContentIsRefused(t *testing.T) {
 	}
 }
 
+// A result with these is stored, because its work has happened.
+func TestPartlyDroppedRequestIsRefused(t *testing.T) {
+	type charge struct {
+		Currency string
+		cents    int
+	}
+	type Order struct{ ID int }
+	type Customer struct{ ID int }
+	type both struct {
+		Order
+		Customer
+	}
+	type stamped struct {
+		time.Time
+		cents int
+	}
+	type visit struct {
+		netip.Addr
+		Cents int
+	}
+	client := newClient(t, claimlock.Config{})
+	for _, value := range []any{
+		charge{"usd", 500}, charge{}, map[string]any{"a": []*charge{{"usd", 500}}}, struct{ charge }{charge{"usd", 500}},
+		both{Order: Order{1}}, stamped{time.Now(), 500}, visit{netip.IPv6Loopback(), 500}, dynamicpb.NewMessage(new(pb.Header).ProtoReflect().Descriptor()),
+	} {
+		request := claimlock.Request{Key: rand.Text(), JSON: value, OnLeaseOver: claimlock.MarkUncertain}
+		_, _, asRequest := claimlock.Do(t.Context(), client, request, returning(1))
+		request.JSON = nil
+		_, replayed, asResult := claimlock.Do(t.Context(), client, request, returning(value))
+		if !errors.Is(asRequest, claimlock.ErrUsage) || replayed || asResult != nil {
+			t.Errorf("%T: got %v and %v", value, asRequest, asResult)
+		}
+	}
+}
+
+func TestRenamedResultIsNeitherReplayedNorRunAgain(t *testing.T) {
+	client, request := newClient(t, claimlock.Config{}), claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
+	_, _, err := claimlock.Do(t.Context(), client, request, returning(struct{ Cents int }{500}))
+	must(t, err)
+	for range 2 {
+		if _, _, err := claimlock.Do(t.Context(), client, request, returning(struct{ Amount int }{1})); !errors.Is(err, claimlock.ErrResponseGone) {
+			t.Errorf("got %v, want ErrResponseGone", err)
+		}
+	}
+}
+
 func TestNumbersAreNotRounded(t *testing.T) {
-	client, request := newClient(t, claimlock.Config{}), claimlock.Request{Key: rand.Text()}
+	client, request := newClient(t, claimlock.Config{}), claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
 	want := map[string]struct{ Value any }{
 		"exact":    {[]any{int64(1<<53 + 1), int64(1 << 62), uint64(math.MaxUint64), json.Number("0.12345678901234567891")}},
 		"ordinary": {map[string]any{"a": 100.0, "b": 1.0 / 3, "c": 1e300, "d": nil}},

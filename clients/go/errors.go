@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"strconv"
 	"strings"
 	"time"
 
@@ -35,7 +36,7 @@ var (
 	ErrUnavailable = errors.New("claimlock: server unavailable")
 	// ErrClosed means that the client was closed.
 	ErrClosed = errors.New("claimlock: client is closed")
-	// ErrUsage means that [Once], [CallOnce], a [Resumable], [Claim.Reference] or [Lock.Fence] cannot work as it was called or set up.
+	// ErrUsage means that a [Request], a step, a [Resumable] or another call cannot work as it was made or set up.
 	ErrUsage = errors.New("claimlock: invalid use")
 	// ErrPoolStarved means that [CallOnce] got no connection from a pool that made no progress; see [WithStarvationTimeout].
 	// The error also matches [context.DeadlineExceeded].
@@ -48,6 +49,10 @@ var (
 	errNoClaim    = fmt.Errorf("%w: this request has no claim; protect it with middleware, without Optional or FailOpen", ErrUsage)
 	errNoIdentity = fmt.Errorf("%w: the server sent no identity for this claim", ErrUsage)
 	errNoTenant   = fmt.Errorf("%w: the server sent no tenant for this lock", ErrUsage)
+	errNoPolicy   = fmt.Errorf("%w: the Request needs a policy for work that fails or crashes; add `OnLeaseOver: claimlock.MarkUncertain` "+
+		"(an operator decides) or `OnLeaseOver: claimlock.TakeOver` (a retry runs the work again, as 0.7.0 did by default)", ErrUsage)
+	errTenantNotConfigured = fmt.Errorf("%w: DownstreamKey depends on the tenant, which is not configured; to keep the existing keys, "+
+		"add `Tenant: claimlock.EmptyTenant` to the Config, or, with FromEnv, set CLAIMLOCK_TENANT to the empty string", ErrUsage)
 )
 
 // The losses that a lock's holder causes itself.
@@ -84,7 +89,7 @@ func (e *PendingError) Error() string {
 	if e.Cause == nil {
 		return message + ": the provider has no record of it yet"
 	}
-	return message + ": " + e.Cause.Error()
+	return message + ": " + escapeControls(e.Cause.Error())
 }
 
 func pendingKind(name string) string {
@@ -141,7 +146,7 @@ type LeaseLostError struct {
 }
 
 func (e *LeaseLostError) Error() string {
-	return fmt.Sprintf("%v (%s): %s", ErrLeaseLost, e.Reason, e.Detail)
+	return fmt.Sprintf("%v (%s): %s", ErrLeaseLost, e.Reason, escapeControls(e.Detail))
 }
 func (e *LeaseLostError) Unwrap() error { return ErrLeaseLost }
 
@@ -163,9 +168,10 @@ type RPCError struct {
 	// RetryAfter is the server's suggested delay, or zero.
 	RetryAfter time.Duration
 
-	noEffect    bool // No attempt can have changed anything.
-	isResponse  bool // A server or proxy sent it.
-	notExecuted bool // The server reported that this attempt had no effect.
+	noEffect    bool   // No attempt can have changed anything.
+	isResponse  bool   // A server or proxy sent it.
+	notExecuted bool   // The server reported that this attempt had no effect.
+	hint        string // Names the ignored variables that may have caused it.
 }
 
 const (
@@ -176,7 +182,9 @@ const (
 	reasonUnknownOutcome = "UNKNOWN_OUTCOME"
 )
 
-func (e *RPCError) Error() string { return fmt.Sprintf("claimlock: %v: %s", e.Code, e.Message) }
+func (e *RPCError) Error() string {
+	return fmt.Sprintf("claimlock: %v: %s%s", e.Code, escapeControls(e.Message), e.hint)
+}
 
 // Is matches [ErrUnavailable], [ErrResponseGone] and [context.DeadlineExceeded].
 func (e *RPCError) Is(target error) bool {
@@ -269,4 +277,11 @@ func outcomeError(method string, err error, succeeded bool, lost *pb.Lost) error
 		return lostError(lost)
 	}
 	return unknownOutcome(method)
+}
+
+var controlCharacter = regexp.MustCompile(`[\p{Cc}\x{2028}\x{2029}]`)
+
+// escapeControls keeps text from a user or the server from forging a log line.
+func escapeControls(text string) string {
+	return controlCharacter.ReplaceAllStringFunc(text, func(c string) string { return strings.Trim(strconv.Quote(c), `"`) })
 }

@@ -21,8 +21,10 @@ func ExampleDo() {
 	}
 	defer client.Close()
 
-	request := claimlock.Request{Key: rand.Text(), Operation: "charge", JSON: map[string]int{"amount": 100}}
-	request.OnLeaseOver = claimlock.MarkUncertain // After a crash, do not charge again.
+	request := claimlock.Request{
+		Key: rand.Text(), Scope: "user-7", Operation: "charge", JSON: map[string]int{"amount": 100},
+		OnLeaseOver: claimlock.MarkUncertain, // After a crash, do not charge again.
+	}
 	for range 2 {
 		receipt, replayed, err := claimlock.Do(context.Background(), client, request,
 			func(ctx context.Context, claim *claimlock.Claim) (string, error) {

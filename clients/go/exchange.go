@@ -40,7 +40,8 @@ func (e *exchange) execute(next http.Handler) {
 			rec.direct = true
 		}
 	}()
-	serveCopy(next, rec, e.r.WithContext(context.WithValue(context.WithValue(claim.Context(), claimKey{}, claim), exchangeKey{}, e)))
+	handlerCtx := context.WithValue(context.WithValue(claim.Context(), claimKey{}, claim), exchangeKey{}, e)
+	serveCopy(next, rec, e.r.WithContext(adapter.WatchBody(handlerCtx, &e.bodyStarted)))
 	returned = true
 	if rec.timedOut.Load() {
 		e.abandonAsUncertain(ctx)
@@ -50,7 +51,7 @@ func (e *exchange) execute(next http.Handler) {
 		}
 		return
 	}
-	if outcome := claim.steps.close(); outcome.err != nil {
+	if outcome := claim.steps.closeForResult(); outcome.err != nil {
 		claim.abandonUnlessFinished(ctx, reasonUnresolved)
 		e.respondUnresolved(rec, outcome)
 		return
@@ -173,7 +174,9 @@ func (e *exchange) shouldStore(status int, header http.Header) bool {
 	refusal := rejected || defaults && (routing || status == 401 || status == 429)
 	switch {
 	case refusal && !e.claim.used.Load() && !e.claim.steps.anyStarted():
-		e.claim.SetNoEffect()
+		if rejected || routing || !e.bodyStarted.Load() { // The handler may be passing on a provider's refusal after a charge.
+			e.claim.SetNoEffect()
+		}
 		return false
 	case rejected, e.claim.noEffect.Load() && status >= 400:
 		return false
@@ -237,6 +240,7 @@ func (e *exchange) replay(stored *Response) {
 		header.Add(h.Name, string(h.Value))
 	}
 	header.Del("Content-Length")
+	header.Del("Claimlock-Host-Sha256") // The gateway stores it for its own use.
 	body = httpmsg.Decode(header, body, e.r.Header["Accept-Encoding"])
 	maps.Copy(e.w.Header(), header)
 	if _, ok := e.w.Header()["Content-Type"]; !ok {

@@ -141,10 +141,10 @@ func callSQL(ctx context.Context, db Executor, function string, arguments any, m
 		return reply, fmt.Errorf("%w: the Executor did not return the JSON value of %s: %w", ErrUsage, function, err)
 	}
 	if reply.Warning != "" {
-		slog.WarnContext(ctx, "claimlock: "+reply.Warning)
+		slog.WarnContext(ctx, "claimlock: "+escapeControls(reply.Warning))
 	}
 	if reply.Error != "" {
-		slog.ErrorContext(ctx, "claimlock: "+reply.Error)
+		slog.ErrorContext(ctx, "claimlock: "+escapeControls(reply.Error))
 	}
 	return reply, nil
 }

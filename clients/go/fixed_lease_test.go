@@ -4,8 +4,10 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"runtime"
 	"testing"
 	"time"
+	"weak"
 
 	"go.uber.org/goleak"
 
@@ -61,4 +63,16 @@ func TestThrottleCostsNoGoroutineOrCall(t *testing.T) {
 	if took := time.Since(start); took > time.Second {
 		t.Errorf("Close took %v", took)
 	}
+}
+
+func TestDroppedThrottleDoesNotRetainItsRequest(t *testing.T) {
+	type requestKey struct{}
+	client, request := newClient(t, claimlock.Config{}), new([100_000]byte)
+	lock, err := client.TryLock(context.WithValue(t.Context(), requestKey{}, request), rand.Text(), fixedLease)
+	must(t, err)
+	if lock.Context().Value(requestKey{}) != request {
+		t.Error("the lock's context lacks the caller's values")
+	}
+	retained := weak.Make(request)
+	eventually(t, "the request to be collected", true, func() bool { runtime.GC(); return retained.Value() == nil })
 }

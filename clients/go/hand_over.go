@@ -51,14 +51,14 @@ func (c *Client) AdoptLock(ctx context.Context, ticket string) (*Lock, error) {
 	}
 	leaseMillis, _ := strconv.Atoi(fields[3]) // The pattern admits at most eight digits.
 	l := &Lock{Token: fields[4], tenant: cmp.Or(fields[1], c.tenant), shared: fields[2] == "shared"}
-	l.lease = lease{
+	l.lease = &lease{
 		client:   c,
 		ref:      &pb.LeaseRef{Tenant: l.tenant, Kind: &pb.LeaseRef_Lock{Lock: &pb.LockRef{Resource: fields[5], LockToken: l.Token}}},
 		duration: time.Duration(leaseMillis) * time.Millisecond,
 		fixed:    true,
 	}
 	err := c.acquire(ctx, acquisition{
-		hold: func(g grant) bool { return l.hold(ctx, context.WithoutCancel(ctx), g) },
+		hold: func(g grant) bool { return l.hold(ctx, context.Background(), g) },
 		send: func(ctx context.Context, _ *durationpb.Duration) (grant, error) {
 			sent, response, err := l.sendRenewal(ctx, 0)
 			renewed := response.GetRenewed()
@@ -69,5 +69,5 @@ func (c *Client) AdoptLock(ctx context.Context, ticket string) (*Lock, error) {
 	if err != nil {
 		return nil, err
 	}
-	return l, nil
+	return l.withValues(ctx), nil
 }

@@ -165,7 +165,7 @@ func (i *interceptor) execute(ctx context.Context, request *Request, claim *Clai
 	defer claim.reportSteps(report)
 	out, handlerErr := handler(context.WithValue(claim.Context(), claimKey{}, claim), in)
 	failed := handlerErr != nil && !slices.Contains(storedCodes, status.Code(handlerErr))
-	if outcome := claim.steps.close(); outcome.err != nil {
+	if outcome := claim.steps.closeForResult(); outcome.err != nil {
 		if p, keepsFailure := outcome.problem(); !failed || !keepsFailure {
 			return nil, problemStatus(p, outcome.err)
 		}

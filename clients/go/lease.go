@@ -28,10 +28,11 @@ type lease struct {
 	duration   time.Duration // Zero for the server's default.
 	fixed      bool          // See LockOptions.FixedLease.
 	endOnClose bool
-	lockDelay  time.Duration
+	lockDelay  time.Duration // Only the caller's own, because the server may reduce or ignore the default.
 	renewUnary func(context.Context) error
 	onClose    func(context.Context) error
-	working    atomic.Bool // The client runs the work itself, and it has not returned.
+	scoped     bool        // The client runs the work itself. Otherwise the application holds the lease, and Close leaves it.
+	working    atomic.Bool // It is scoped, and its work has not returned.
 	completed  atomic.Bool // The holder has completed the claim in SQL, so its work continues without a lease.
 	completing atomic.Bool // The holder has sent a Complete, which a renewal or notification may report first.
 
@@ -76,7 +77,7 @@ func (l *lease) start(parent context.Context, g grant, recordLoss tracing.Record
 	return true
 }
 
-// isManagedLocked reports whether the client renews the lease, and ends it in Close.
+// isManagedLocked reports whether the client renews the lease.
 func (l *lease) isManagedLocked() bool { return !l.fixed || l.undelivered }
 
 func (l *lease) startRenewalsLocked() {

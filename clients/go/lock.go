@@ -16,6 +16,9 @@ import (
 // NoWait, as [LockOptions.Wait], fails immediately if the lock is held.
 const NoWait time.Duration = -1
 
+// NoLockDelay, as [LockOptions.LockDelay], makes the lock available as soon as its lease expires.
+const NoLockDelay time.Duration = -1
+
 // LockOptions configure one acquisition. The zero value requests an exclusive lock with a 30 s lease.
 type LockOptions struct {
 	// Wait limits the time in the queue, after which the error is [ErrLockHeld]. Zero waits until the context is done.
@@ -29,10 +32,11 @@ type LockOptions struct {
 	MaxHolders int32
 	// HoldAtLeast keeps the lock unavailable for this long after it was acquired, even if it is released sooner.
 	HoldAtLeast time.Duration
-	// LockDelay keeps the lock unavailable for this long after its lease expires, so that work can stop.
+	// LockDelay keeps the lock unavailable for this long after its lease expires, so that work can stop. The default
+	// is 5 s, 10 s with EndOnClose, and none with FixedLease. See [NoLockDelay].
 	LockDelay time.Duration
-	// EndOnClose ends the lease when the connection closes, which frees the lock quickly after a crash. Set
-	// LockDelay to at least 5 s with it: otherwise the server may notice a broken connection before the client does.
+	// EndOnClose ends the lease when the connection closes, which frees the lock quickly after a crash. With a
+	// LockDelay under 5 s, another holder can start before the client notices a broken connection.
 	EndOnClose bool
 	// Token identifies the acquisition. Leave it empty unless you retry a failed call yourself.
 	Token string
@@ -48,6 +52,19 @@ func (o LockOptions) validate() error {
 	return nil
 }
 
+// delays returns the caller's lock delay, or else the default, which the server may reduce.
+func (o LockOptions) delays() (own, byDefault *durationpb.Duration) {
+	switch {
+	case o.LockDelay == NoLockDelay:
+		return durationpb.New(0), nil
+	case o.LockDelay != 0, o.FixedLease:
+		return optionalDuration(o.LockDelay), nil
+	case o.EndOnClose:
+		return nil, durationpb.New(10 * time.Second)
+	}
+	return nil, durationpb.New(5 * time.Second)
+}
+
 // A Lock is renewed until it is released or lost, unless it has a [LockOptions.FixedLease].
 type Lock struct {
 	// FencingToken is higher than that of every earlier holder. Pass it to the protected resource, which should
@@ -56,7 +73,7 @@ type Lock struct {
 	// Token identifies this acquisition.
 	Token string
 
-	lease  lease
+	lease  *lease
 	tenant string // As the server resolved it.
 	shared bool
 	ctx    context.Context
@@ -71,7 +88,30 @@ type lockUse struct{ runsWork, inGroup bool }
 // It fails if the server is unreachable for the call timeout, unless the wait was well under way or a server or proxy
 // has reported an outage.
 func (c *Client) Lock(ctx context.Context, resource string, options LockOptions) (*Lock, error) {
-	return c.lock(ctx, context.WithoutCancel(ctx), resource, options, lockUse{})
+	lock, err := c.lock(ctx, context.Background(), resource, options, lockUse{})
+	if err != nil {
+		return nil, err
+	}
+	return lock.withValues(ctx), nil
+}
+
+// withValues returns a handle whose context has the values of ctx. The client refers only to l, so a handle that is
+// dropped, as by a throttle, does not retain its request until the lease expires.
+func (l Lock) withValues(ctx context.Context) *Lock {
+	l.ctx = valuesContext{l.ctx, context.WithoutCancel(ctx)}
+	return &l
+}
+
+type valuesContext struct {
+	context.Context
+	values context.Context
+}
+
+func (c valuesContext) Value(key any) any {
+	if value := c.Context.Value(key); value != nil { // context.Cause relies on this.
+		return value
+	}
+	return c.values.Value(key)
 }
 
 // TryLock is like [Client.Lock], but returns [ErrLockHeld] instead of waiting.
@@ -119,8 +159,8 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 		Lease:       optionalDuration(options.Lease),
 		MaxHolders:  options.MaxHolders,
 		HoldAtLeast: optionalDuration(options.HoldAtLeast),
-		LockDelay:   optionalDuration(options.LockDelay),
 	}
+	request.LockDelay, request.DefaultLockDelay = options.delays()
 	if options.Shared {
 		request.Mode = pb.LockMode_LOCK_MODE_SHARED
 	}
@@ -130,14 +170,15 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 		_, err := l.release(ctx)
 		return err
 	}
-	l.lease = lease{
+	l.lease = &lease{
 		client:      c,
 		ref:         &pb.LeaseRef{Tenant: c.tenant, Kind: &pb.LeaseRef_Lock{Lock: ref}},
 		duration:    options.Lease,
 		fixed:       options.FixedLease,
 		undelivered: use.inGroup,
 		endOnClose:  options.EndOnClose,
-		lockDelay:   options.LockDelay,
+		lockDelay:   request.LockDelay.AsDuration(),
+		scoped:      use.runsWork,
 		renewUnary:  func(ctx context.Context) error { return l.renew(ctx, 0) },
 		onClose: func(ctx context.Context) error {
 			if l.lease.working.Load() {

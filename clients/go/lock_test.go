@@ -165,7 +165,7 @@ func TestLeasesEndWithTheirWork(t *testing.T) {
 		started, returned := make(chan struct{}), make(chan error, 1)
 		go func() {
 			returned <- client.WithLock(ctx, key, claimlock.LockOptions{}, func(work context.Context, _ *claimlock.Lock) error {
-				_, _, err := claimlock.Do(work, client, claimlock.Request{Key: key}, func(work context.Context, _ *claimlock.Claim) (int, error) {
+				_, _, err := claimlock.Do(work, client, claimlock.Request{Key: key, OnLeaseOver: claimlock.TakeOver}, func(work context.Context, _ *claimlock.Claim) (int, error) {
 					close(started)
 					if <-work.Done(); held {
 						<-ctx.Done()
@@ -186,7 +186,7 @@ func TestLeasesEndWithTheirWork(t *testing.T) {
 			t.Errorf("%s: Close returned %v", name, err)
 		}
 		_, lockErr := other.Lock(t.Context(), key, claimlock.LockOptions{Wait: cmp.Or(wait, claimlock.NoWait)})
-		_, _, claimErr := other.Begin(t.Context(), claimlock.Request{Key: key, Wait: wait})
+		_, _, claimErr := other.Begin(t.Context(), claimlock.Request{Key: key, Wait: wait, OnLeaseOver: claimlock.TakeOver})
 		if (lockErr != nil) != held || (claimErr != nil) != held {
 			t.Errorf("%s: got %v and %v", name, lockErr, claimErr)
 		}

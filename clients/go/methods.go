@@ -7,7 +7,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync/atomic"
 
 	"github.com/claimlock/claimlock/clients/go/internal/adapter"
 )
@@ -17,21 +16,15 @@ var (
 	writeMethods = []string{"POST", "PUT", "PATCH", "DELETE"}
 	// misspelt matches what is not one method name, or has only the letters of a write method, or is its plural.
 	misspelt = regexp.MustCompile(`[\s,/|*]|^([POST]{3,5}|[PUT]{2,4}|[PATCH]{4,6}|[DELT]{3,7})S?$`)
-	// subtree matches a pattern under which a router can be mounted.
-	subtree = regexp.MustCompile(`(^|/|\*|\.\.\.\})$`)
 )
 
-// A methodFilter selects the requests that one layer of the middleware protects.
-type methodFilter struct {
-	listed []string
-	warned atomic.Bool
-}
+// A methodFilter is the list of methods that one layer of the middleware protects, or nil for the default.
+type methodFilter []string
 
-func newMethodFilter(methods []string) *methodFilter {
-	f := &methodFilter{}
+func newMethodFilter(methods []string) (f methodFilter) {
 	for _, method := range methods {
 		method = strings.ToUpper(method)
-		f.listed = append(f.listed, method)
+		f = append(f, method)
 		switch {
 		case slices.Contains(writeMethods, method), slices.Contains(safeMethods, method):
 		case misspelt.MatchString(method) && method != "STOP":
@@ -43,23 +36,23 @@ func newMethodFilter(methods []string) *methodFilter {
 	return f
 }
 
-// protects also warns once if a layer that may be on one route ignores the key of a write.
-func (f *methodFilter) protects(w http.ResponseWriter, r *http.Request, next http.Handler, hasKey bool) bool {
+// protects reports whether the request needs a key. By default, any write that has one is protected.
+func (f methodFilter) protects(r *http.Request, next http.Handler, hasKey bool) bool {
 	method := strings.ToUpper(r.Method)
-	if f.listed != nil || slices.Contains(safeMethods, method) {
-		return slices.Contains(f.listed, method)
+	if f != nil || slices.Contains(safeMethods, method) {
+		return slices.Contains(f, method)
 	}
-	protected := method == "POST" || method == "PATCH"
+	return hasKey || method == "POST" || method == "PATCH" || marksRoute(r, next)
+}
+
+// marksRoute reports whether the middleware is known to be on one route.
+func marksRoute(r *http.Request, next http.Handler) bool {
 	switch next := next.(type) {
 	case *http.ServeMux:
-		return protected
+		return false
 	case *adapter.Handler:
-		protected = protected || next.Route
-	default: // Other routers set a pattern without a method even for a group's middleware, so that does not require a key.
-		protected = protected || strings.ContainsAny(r.Pattern, " \t") || hasKey && !subtree.MatchString(r.Pattern) && !adapter.InFrameworkChain(w)
+		return next.Route
 	}
-	if !protected && hasKey && ClaimFrom(r.Context()) == nil && !f.warned.Swap(true) {
-		slog.WarnContext(r.Context(), "claimlock: idempotency key ignored unless the route has its own mark; set Methods to choose", "method", method)
-	}
-	return protected
+	// Other routers set a pattern without a method even for a group's middleware.
+	return strings.ContainsAny(r.Pattern, " \t")
 }

@@ -29,8 +29,8 @@ type HTTPOptions struct {
 
 	// Header holds the key. The default is Idempotency-Key.
 	Header string
-	// Methods are the protected methods. The default is POST and PATCH, or, around the handler of one
-	// [http.ServeMux] route, all except GET, HEAD, OPTIONS and TRACE.
+	// Methods are the protected methods. The default is all except GET, HEAD, OPTIONS and TRACE. Of those, only POST,
+	// PATCH and the method of an [http.ServeMux] route that the middleware wraps require a key.
 	Methods []string
 	// Optional runs requests without a key unprotected, instead of responding with 400.
 	Optional bool
@@ -45,7 +45,8 @@ type HTTPOptions struct {
 
 	// StoreStatus selects the responses to store. The default is 200 to 499 except 408, 409, 425 and 429. By default,
 	// 401, 429 and routing redirects also free the key unless the handler saved a checkpoint, derived a downstream key
-	// or a reference, or called [Once] or [CallOnce].
+	// or a reference, or called [Once] or [CallOnce]. If the middleware directly wraps a package-level function, whose
+	// own response they must be, 401 and 429 follow OnLeaseOver instead.
 	StoreStatus func(status int) bool
 	// StoreAs returns a JSON value, such as an order ID, to store instead of the response. The response's body is
 	// nil if it exceeds MaxResponse. StoreAs requires Restore.
@@ -88,9 +89,15 @@ func (c *Client) Middleware(options HTTPOptions) func(http.Handler) http.Handler
 	methods := newMethodFilter(options.Methods)
 	events := newReporter(options.OnEvent)
 	return func(next http.Handler) http.Handler {
+		if body, ok := next.(http.HandlerFunc); ok && adapter.IsHandlerBody(body) {
+			next = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				adapter.MarkBodyStarted(r.Context())
+				body(w, r)
+			})
+		}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			keys := r.Header.Values(options.Header)
-			if !methods.protects(w, r, next, len(keys) > 0) || len(keys) == 0 && options.Optional {
+			if !methods.protects(r, next, len(keys) > 0) || len(keys) == 0 && options.Optional {
 				next.ServeHTTP(w, r)
 				return
 			}
@@ -122,6 +129,7 @@ type exchange struct {
 	// Inner layers set these, possibly from another goroutine, as under http.TimeoutHandler.
 	failClosed, customStatuses, markUncertain, started atomic.Bool
 	rejection                                          atomic.Int32 // The status with which an inner layer refused this request.
+	bodyStarted                                        atomic.Bool  // Unlike started, which a matched route sets, this is proof that the handler's own code ran.
 }
 
 type exchangeKey struct{}

@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
-	"log"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -260,19 +259,18 @@ func testWaitingDuplicate(t *testing.T, code codes.Code) {
 
 func TestRouteMarks(t *testing.T) {
 	client := newClient(t, claimlock.Config{})
-	defer log.SetOutput(log.Writer())
-	for pattern, want := range map[string]string{"PUT /a/b": "404 replayed", "/a/{id}": "404 replayed", "/a/": "404 warned"} {
-		var logged strings.Builder
-		log.SetOutput(&logged)
-		mux, protect, key, got := http.NewServeMux(), client.Middleware(httpOptions()), rand.Text(), ""
+	// Each route has what a PUT gets without a key, and the second time with one.
+	for pattern, want := range map[string]string{"PUT /a/b": "400 key-missing, 404 replayed", "/a/{id}": "404, 404 replayed", "/a/": "404, 404 replayed"} {
+		mux, protect, key := http.NewServeMux(), client.Middleware(httpOptions()), rand.Text()
 		mux.Handle(pattern, protect(http.NotFoundHandler()))
-		for range 2 {
+		put := func(keys ...string) string {
 			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPut, "/a/b", nil)
-			r.Header.Set("Idempotency-Key", key)
-			protect(mux).ServeHTTP(w, r)
-			got = summary(w) + strings.Repeat(" warned", strings.Count(logged.String(), "WARN"))
+			r.Header["Idempotency-Key"] = keys
+			mux.ServeHTTP(w, r)
+			return summary(w)
 		}
-		if got != want {
+		put(key)
+		if got := put() + ", " + put(key); got != want {
 			t.Errorf("%s: got %q, want %q", pattern, got, want)
 		}
 	}

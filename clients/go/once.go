@@ -12,7 +12,8 @@ import (
 // the same result, which is stored as JSON, unencrypted, and is limited to 64 KiB. The key must never be reused.
 //
 // tx is an open transaction of database/sql, pgx, GORM or bun, or an [Executor], on a PostgreSQL database with the output
-// of `claimlock schema`. work must write only through tx. The caller commits it, or rolls it back after an error.
+// of `claimlock schema`. work must write only through tx. The caller commits it, or rolls it back after an error. If tx is
+// still open when the claim's work returns, that is [ErrUsage]: no result is stored, and the policy applies.
 //
 // If Once fails before calling work, another attempt may have done it. The claim is then abandoned instead of being
 // completed, even if the caller handles the error, unless a later Once with that name gets further.
@@ -53,7 +54,7 @@ func onceBody[Tx, T any](ctx context.Context, tx Tx, work func(context.Context, 
 		if err != nil {
 			return zero, fmt.Errorf("%w: the result of step %q cannot be stored: %w", ErrUsage, s.name, err)
 		}
-		if s.strict { // Otherwise only a replay would fail.
+		if s.strictness == refuseChanges { // Otherwise only a replay would fail.
 			if _, err := decodeStored[T](s, fmt.Sprintf("result of step %q", s.name), text); err != nil {
 				return zero, err
 			}
@@ -61,6 +62,7 @@ func onceBody[Tx, T any](ctx context.Context, tx Tx, work func(context.Context, 
 		if _, err := callStep(ctx, s.db, "claimlock_finish", s.arguments, text, ""); err != nil {
 			return zero, err
 		}
+		s.requireCommit()
 		return decoded, nil
 	})
 }
@@ -84,17 +86,24 @@ func storedResult[T any](s *step, reply sqlReply) (zero T, err error) {
 	return result, nil
 }
 
-// decodeStored refuses JSON that decodes to another value if the step is strict, and otherwise logs a warning.
+// decodeStored refuses JSON that decodes to another value, or logs a warning if the step's strictness allows the change.
 func decodeStored[T any](s *step, subject, text string) (value T, err error) {
 	if err := jsonvalue.Unmarshal([]byte(text), &value); err != nil {
 		return value, fmt.Errorf("%w: the stored %s cannot be decoded: %w", ErrUsage, subject, err)
 	}
-	if path := jsonvalue.Changed([]byte(text), value); path != "" {
-		message := fmt.Sprintf("the stored %s has the member %s, which decoding as %T loses or changes", subject, path, value)
-		if s.strict {
-			return value, fmt.Errorf("%w: %s; the code must read every member that it or an older version stores", ErrUsage, message)
-		}
-		slog.Warn("claimlock: "+message+"; a Resumable with Strict refuses this", "reference", s.arguments["id"])
+	path := jsonvalue.Changed([]byte(text), value)
+	if path == "" {
+		return value, nil
 	}
+	message := fmt.Sprintf("the stored %s has the member %s, which decoding as %T loses or changes", subject, escapeControls(path), value)
+	switch s.strictness {
+	case refuseChanges:
+		return value, fmt.Errorf("%w: %s; read every member that an older version stored, or add `Strict: false` to accept the loss", ErrUsage, message)
+	case refuseRenames:
+		if err := jsonvalue.CheckRenames([]byte(text), value); err != nil {
+			return value, fmt.Errorf("%w: the stored %s cannot be decoded: %w", ErrUsage, subject, err)
+		}
+	}
+	slog.Warn("claimlock: "+message, "reference", s.arguments["id"])
 	return value, nil
 }

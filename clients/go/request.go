@@ -23,20 +23,24 @@ const (
 	MarkUncertain = Policy(pb.LeaseOverPolicy_LEASE_OVER_POLICY_MARK_UNCERTAIN)
 )
 
-// A Response is a result that is replayed byte for byte: an HTTP response, or any bytes with status 0.
+func (p Policy) isValid() bool { return p == TakeOver || p == MarkUncertain }
+
+// A Response is a result that is replayed byte for byte: an HTTP response, or any bytes with status 0. Headers with
+// credentials, such as Set-Cookie and Authorization, are neither stored nor replayed.
 type Response = pb.StoredResponse
 
-// A Request identifies one piece of idempotent work. Only Key is required.
+// A Request identifies one piece of idempotent work. Key and OnLeaseOver are required.
 type Request struct {
 	// Key is the idempotency key: 1 to 255 printable ASCII characters.
 	Key string
-	// Scope is the key's namespace, typically the ID of the user or merchant who sent it.
+	// Scope is the key's namespace, typically the ID of the user or merchant who sent it. If it is empty, all
+	// callers share the key. A formatted nil or struct pointer, such as "<nil>", is refused.
 	Scope string
 	// Operation names the work. Reusing the key with another operation or content is [ErrMismatch].
 	Operation string
 
-	// JSON is the request's content, encoded with encoding/json, which ignores unexported fields. Member order and
-	// whitespace do not matter. A nonzero struct with only unexported fields is refused, at any depth.
+	// JSON is the request's content, encoded with encoding/json. Member order and whitespace do not matter. A field that
+	// the encoding would drop, such as an unexported one, is refused at any depth, unless it is tagged `json:"-"`.
 	// Set at most one of JSON, Body and Fingerprint.
 	JSON any
 	// Body is the content as raw bytes.
@@ -44,7 +48,7 @@ type Request struct {
 	// Fingerprint is a digest of the content, 1 to 64 bytes.
 	Fingerprint []byte
 
-	// OnLeaseOver defaults to [TakeOver].
+	// OnLeaseOver is [TakeOver] or [MarkUncertain].
 	OnLeaseOver Policy
 	// Wait is how long to wait for another caller's attempt before returning [ErrInFlight].
 	Wait time.Duration
@@ -71,9 +75,13 @@ func (r Request) message(tenant string) (*pb.ClaimRequest, error) {
 		Holder:      cmp.Or(r.Holder, defaultHolder),
 		Lease:       optionalDuration(r.Lease),
 		Retention:   optionalDuration(r.Retention),
-		OnLeaseOver: pb.LeaseOverPolicy(cmp.Or(r.OnLeaseOver, TakeOver)),
+		OnLeaseOver: pb.LeaseOverPolicy(r.OnLeaseOver),
 	}
 	switch {
+	case !r.OnLeaseOver.isValid():
+		return nil, errNoPolicy
+	case placeholder.MatchString(r.Scope):
+		return nil, fmt.Errorf("%w: the Scope %q does not identify a user; pass the user's ID, or omit Scope to share the key", ErrUsage, r.Scope)
 	case r.ResponseRetention < 0: // The server would reject it only after the work.
 		return nil, errors.New("claimlock: negative ResponseRetention")
 	case r.JSON != nil && (r.Body != nil || r.Fingerprint != nil), r.Body != nil && r.Fingerprint != nil:
@@ -87,8 +95,8 @@ func (r Request) message(tenant string) (*pb.ClaimRequest, error) {
 		text, isRaw := r.JSON.(json.RawMessage)
 		if !isRaw {
 			var err error
-			if text, err = jsonvalue.Marshal(r.JSON); err != nil {
-				return nil, fmt.Errorf("claimlock: encoding the request: %w", err)
+			if text, err = jsonvalue.MarshalRequest(r.JSON); err != nil {
+				return nil, fmt.Errorf("%w: encoding the request: %w", ErrUsage, err)
 			}
 		}
 		message.Request = &pb.ClaimRequest_JsonBody{JsonBody: text}

@@ -9,6 +9,7 @@ import (
 	"runtime/debug"
 	"time"
 
+	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
 	"github.com/claimlock/claimlock/clients/go/internal/rehearsal"
 	"github.com/claimlock/claimlock/clients/go/internal/tracing"
 )
@@ -22,9 +23,10 @@ const (
 // crash. A resumer never starts the first step, and does start every later one, so a direct charge must be the first.
 // Input and result are stored like the result of [Once]. A Resumable is safe for concurrent use.
 type Resumable[In, Out any] struct {
-	name     string
-	function func(context.Context, *Steps, In) (Out, error)
-	options  ResumableOptions
+	name       string
+	function   func(context.Context, *Steps, In) (Out, error)
+	options    ResumableOptions
+	strictness strictness
 }
 
 // ResumableOptions configure a [Resumable].
@@ -34,9 +36,10 @@ type ResumableOptions struct {
 	Delay time.Duration
 	// GiveUpAfter is the age at which resumers leave the function to an operator. The default is 72 hours.
 	GiveUpAfter time.Duration
-	// Strict fails a run before its next step if decoding the input or a result would lose or change a stored member, as
-	// after a field is renamed. The function then stays unfinished. Without Strict, that only logs a warning.
-	Strict bool
+	// Strict is true, the default, or false. A strict run fails before its next step if decoding the input or a result would
+	// lose or change a stored member, as after a field is renamed. The function then stays unfinished. It also refuses
+	// an input that [Request.JSON] would refuse. With false, both only log a warning.
+	Strict any
 }
 
 // NewResumable takes a name that is unique in the database. It panics if an argument is invalid.
@@ -45,7 +48,13 @@ func NewResumable[In, Out any](name string, function func(context.Context, *Step
 	if name == "" || function == nil || min(options.Delay, options.GiveUpAfter) < time.Millisecond {
 		panic(fmt.Errorf("%w: a Resumable needs a name, a function and durations of at least 1 ms; got %q and %+v", ErrUsage, name, options))
 	}
-	return &Resumable[In, Out]{name, function, options}
+	switch options.Strict {
+	case nil, true:
+		return &Resumable[In, Out]{name, function, options, refuseChanges}
+	case false:
+		return &Resumable[In, Out]{name, function, options, refuseNothing}
+	}
+	panic(fmt.Errorf("%w: Strict must be true or false, got %#v", ErrUsage, options.Strict))
 }
 
 // Run calls the function with the first input that was stored for the claim's key, or returns its stored result. db is
@@ -108,8 +117,15 @@ func reportFailure(ctx context.Context, s *step, failure error) sqlReply {
 }
 
 func (r *Resumable[In, Out]) open(ctx context.Context, s *step, input In) (sqlReply, error) {
-	s.strict = r.options.Strict
-	text, _, err := encodeStepResult(input)
+	s.strictness = r.strictness
+	var text string
+	var err error
+	if r.strictness == refuseChanges {
+		_, err = jsonvalue.MarshalRequest(input)
+	}
+	if err == nil {
+		text, _, err = encodeStepResult(input)
+	}
 	if err != nil {
 		return sqlReply{}, fmt.Errorf("%w: the input of %q cannot be stored: %w", ErrUsage, r.name, err)
 	}
@@ -191,7 +207,7 @@ func (r *Resumable[In, Out]) schedule() (string, time.Duration) { return r.name,
 
 // resumeTaken runs the function in a reply of claimlock_take, and reports whether it has finished.
 func (r *Resumable[In, Out]) resumeTaken(ctx context.Context, db database, taken sqlReply) bool {
-	s := &step{lifetime: resumerLifetime, name: resumablePrefix + r.name, db: db, arguments: taken.Step, strict: r.options.Strict}
+	s := &step{lifetime: resumerLifetime, name: resumablePrefix + r.name, db: db, arguments: taken.Step, strictness: r.strictness}
 	run := traced(ctx, tracing.Resume, func(ctx context.Context, s *step) (Out, error) {
 		s.outcome = "ran"
 		return r.execute(ctx, s, taken.Input, nil)

@@ -99,7 +99,7 @@ func (s *Steps) start(name string) (*step, error) {
 	arguments["resumable"], arguments["id"], arguments["name"] = arguments["id"], reference, name
 	return &step{
 		claim: s.function.claim, lifetime: s.function.lifetime, name: name, reference: reference, arguments: arguments,
-		strict: s.function.strict, quiet: s.memory != nil,
+		strictness: s.function.strictness, quiet: s.memory != nil,
 	}, nil
 }
 

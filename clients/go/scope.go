@@ -30,7 +30,7 @@ func checkRequired(hasScope, shared bool, policy Policy) error {
 	if hasScope == shared {
 		return errors.New("claimlock: set exactly one of Scope (keys belong to a user) and Shared (all callers share them)")
 	}
-	if policy != TakeOver && policy != MarkUncertain {
+	if !policy.isValid() {
 		return errors.New("claimlock: set OnLeaseOver to TakeOver (after a crash, a retry runs again) or MarkUncertain (an operator decides)")
 	}
 	return nil

@@ -17,6 +17,18 @@ const (
 	reasonUnresolved = "a step is unresolved"
 )
 
+var errUncommitted = errors.New("its transaction is still open, and could roll back after the result was stored; " +
+	"call tx.Commit() before the work or handler returns")
+
+// A strictness selects the changes of a stored value's type that fail a step.
+type strictness int
+
+const (
+	refuseRenames strictness = iota // Outside a Resumable.
+	refuseChanges
+	refuseNothing
+)
+
 // A step is one named use of Once or CallOnce, or a run of a Resumable.
 type step struct {
 	claim      *Claim      // Nil for a resumer.
@@ -26,7 +38,7 @@ type step struct {
 	reference  string
 	db         database
 	arguments  sqlArguments
-	strict     bool   // See ResumableOptions.Strict.
+	strictness strictness
 	outcome    string // For its span.
 	failedStep string // For a Resumable: the step whose error has ended its run.
 	quiet      bool   // In a rehearsal, whose own interruptions leave calls pending.
@@ -41,6 +53,7 @@ type claimSteps struct {
 	mu         sync.Mutex
 	attempt    string  // Set by the first step.
 	unresolved []*step // This attempt does not know whether they have happened. In the order of their start.
+	written    []*step // Those of Once that have run, and whose transactions the caller must end.
 	running    int
 	closed     bool
 	outcome    stepOutcome
@@ -74,6 +87,23 @@ func (s *claimSteps) close() stepOutcome {
 	return s.outcome
 }
 
+// closeForResult is close for work that has returned. A step whose transaction can still roll back is unresolved.
+func (s *claimSteps) closeForResult() stepOutcome {
+	s.mu.Lock()
+	written := s.written
+	s.written = nil
+	s.mu.Unlock()
+	for _, step := range written {
+		if step.db.isOpenTransaction() {
+			s.mu.Lock()
+			step.err = fmt.Errorf("%w: step %q: %w", ErrUsage, step.name, errUncommitted)
+			s.unresolved = append(s.unresolved, step)
+			s.mu.Unlock()
+		}
+	}
+	return s.close()
+}
+
 func (s *claimSteps) anyStarted() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -92,6 +122,9 @@ func (o stepOutcome) problem() (p Problem, keepsFailure bool) {
 	if o.mismatch {
 		return problemMismatch, false
 	}
+	if errors.Is(o.err, errUncommitted) {
+		return problemMisconfigured, true
+	}
 	return problemInFlight, !errors.Is(o.err, ErrInFlight) && !errors.Is(o.err, ErrLeaseLost)
 }
 
@@ -100,7 +133,8 @@ func (c *Claim) reportSteps(report func(string, error)) {
 	if outcome := c.steps.close(); outcome.mismatch {
 		report(problemMismatch.Kind, nil)
 	} else if outcome.err != nil {
-		report(problemInFlight.Kind, outcome.err)
+		p, _ := outcome.problem()
+		report(p.Kind, outcome.err)
 	}
 }
 
@@ -157,6 +191,15 @@ func (s *step) resolve() {
 	i := slices.Index(all.unresolved, s)
 	earlier := slices.DeleteFunc(all.unresolved[:i], func(other *step) bool { return other.name == s.name && other.ended })
 	all.unresolved = append(earlier, all.unresolved[i+1:]...)
+}
+
+// requireCommit makes the claim's result depend on the end of the step's transaction. For a Resumable, the database checks that.
+func (s *step) requireCommit() {
+	if s.tracker != nil {
+		s.tracker.mu.Lock()
+		defer s.tracker.mu.Unlock()
+		s.tracker.written = append(s.tracker.written, s)
+	}
 }
 
 // checkHeld is the lease check. A resumer has none, because the database alone orders it with other runs.

@@ -18,7 +18,7 @@ func Start(t testing.TB, flags ...string) string {
 // NewClient calls [Start], and returns a client that is closed when the test ends.
 func NewClient(t testing.TB, flags ...string) *claimlock.Client {
 	t.Helper()
-	client, err := claimlock.New(claimlock.Config{Endpoint: Start(t, flags...)})
+	client, err := claimlock.New(claimlock.Config{Endpoint: Start(t, flags...), Tenant: claimlock.EmptyTenant})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,8 @@ import (
 	"github.com/claimlock/claimlock/clients/go/internal/adapter"
 )
 
-// Middleware is [claimlock.Client.Middleware] for an application or group. It protects POST and PATCH by default.
+// Middleware is [claimlock.Client.Middleware] for an application or group. By default, it protects POST, PATCH
+// and any other write that has a key.
 func Middleware(client *claimlock.Client, options claimlock.HTTPOptions) echo.MiddlewareFunc {
 	return adapt(client.Middleware(options), false)
 }
@@ -29,12 +30,16 @@ func Context(r *http.Request) *echo.Context {
 
 func adapt(protect func(http.Handler) http.Handler, route bool) echo.MiddlewareFunc {
 	return func(next echo.HandlerFunc) echo.HandlerFunc {
+		isBody := adapter.IsHandlerBody(next)
 		return func(c *echo.Context) (err error) {
 			request, response := c.Request(), c.Response()
 			var recorded *echo.Response
 			handler := &adapter.Handler{Context: c, Route: route, Matched: c.Path() != ""}
 			handler.HandlerFunc = func(w http.ResponseWriter, r *http.Request) {
 				c.SetRequest(r)
+				if isBody {
+					adapter.MarkBodyStarted(r.Context())
+				}
 				if claimlock.ClaimFrom(r.Context()) == claimlock.ClaimFrom(request.Context()) { // This layer records nothing.
 					err = next(c)
 					return

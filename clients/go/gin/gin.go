@@ -15,7 +15,8 @@ import (
 	"github.com/claimlock/claimlock/clients/go/internal/adapter"
 )
 
-// Middleware is [claimlock.Client.Middleware] for an application or group. It protects POST and PATCH by default.
+// Middleware is [claimlock.Client.Middleware] for an application or group. By default, it protects POST, PATCH
+// and any other write that has a key.
 func Middleware(client *claimlock.Client, options claimlock.HTTPOptions) gin.HandlerFunc {
 	return adapt(client.Middleware(options), false)
 }
@@ -43,7 +44,7 @@ func adapt(protect func(http.Handler) http.Handler, route bool) gin.HandlerFunc 
 				return
 			}
 			defer func() { c.Request, c.Writer = request, response }()
-			c.Writer, recorded.recorder = recorded, w
+			c.Writer, recorded.recorder, recorded.ctx, recorded.body = recorded, w, r.Context(), c.Handler()
 			c.Next()
 			handler.Expired = c.Request.Context().Err() == context.DeadlineExceeded
 			switch failed := len(c.Errors) > errors; {
@@ -74,8 +75,10 @@ type writer struct {
 	gin.ResponseWriter
 	recorder http.ResponseWriter
 	handler  *adapter.Handler
-	initial  int // The status before the handler. An outer timeout can change Gin's later.
-	size     int // -1 until the header is written.
+	ctx      context.Context
+	body     gin.HandlerFunc // The route's last handler.
+	initial  int             // The status before the handler. An outer timeout can change Gin's later.
+	size     int             // -1 until the header is written.
 	status   int
 	ended    bool
 }
@@ -96,6 +99,9 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) { return nil, nil
 func (w *writer) WriteHeader(status int) {
 	if status >= 200 && !w.Written() {
 		w.status = status
+		if status >= 400 && adapter.InHandlerBody(w.body) { // Gin has no hook between its middleware and the handler.
+			adapter.MarkBodyStarted(w.ctx)
+		}
 		if adapter.IsTimeout(status) {
 			w.handler.TimedOut.Store(true)
 		}

@@ -59,7 +59,7 @@ func NewLocker(client *claimlock.Client, options claimlock.LockOptions) (*Locker
 }
 
 // Lock fails, so that gocron skips the run, if the server is unavailable, or with [claimlock.ErrLockHeld] if another
-// scheduler holds the lock or ran the job while this run was queued.
+// scheduler holds the lock or ran the job while this run was queued. A queued run also fails without the claim role.
 func (l *Locker) Lock(ctx context.Context, job string) (lock gocron.Lock, err error) {
 	start, caller := time.Now().UnixMilli(), runner.FindSubmatch(debug.Stack())
 	if caller == nil {
@@ -84,7 +84,8 @@ func (l *Locker) Lock(ctx context.Context, job string) (lock gocron.Lock, err er
 	// The job's latest starts are the checkpoint of a claim that is never completed, so only one scheduler has them
 	// open at a time. The wait outlasts the lease of one that has crashed.
 	history, _, unrecorded := l.client.Begin(ctx, claimlock.Request{
-		Scope: "gocron", Key: fmt.Sprintf("runs:%x", sha256.Sum256([]byte(job))), Lease: 5 * time.Second, Wait: 10 * time.Second,
+		Scope: "gocron", Key: fmt.Sprintf("runs:%x", sha256.Sum256([]byte(job))), OnLeaseOver: claimlock.TakeOver,
+		Lease: 5 * time.Second, Wait: 10 * time.Second,
 	})
 	var starts []int64
 	if history != nil {
@@ -93,8 +94,8 @@ func (l *Locker) Lock(ctx context.Context, job string) (lock gocron.Lock, err er
 	}
 	latest := slices.Max(append(starts, 0))
 	if queued {
-		if errors.Is(unrecorded, claimlock.ErrUnavailable) || errors.Is(unrecorded, claimlock.ErrInFlight) {
-			return nil, unrecorded
+		if unrecorded != nil {
+			return nil, fmt.Errorf("claimlockgocron: cannot check whether a queued run has already happened, which needs a credential with `--role claim`: %w", unrecorded)
 		}
 		if l.queue.match(job, starts...) {
 			err = &claimlock.LockHeldError{Resource: resourceOf(job)}
@@ -123,7 +124,7 @@ func (l *Locker) warnOnce(ctx context.Context, cause string, err error) {
 	l.warned.Do(func() { slog.WarnContext(ctx, "claimlockgocron: queued runs may repeat: "+cause, "error", err) })
 }
 
-// hold uses WithLock, so that closing the client does not release the lock of a running job.
+// hold uses WithLock, so that a job that ends while the client is closing still releases its lock.
 func (l *Locker) hold(ctx context.Context, job string) (gocron.Lock, error) {
 	lockCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer context.AfterFunc(ctx, cancel)() // ctx limits only the acquisition.

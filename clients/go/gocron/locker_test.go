@@ -3,6 +3,9 @@ package claimlockgocron_test
 import (
 	"errors"
 	"log"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -108,5 +111,32 @@ func TestQueuedTicksRunOnce(t *testing.T) {
 	must(t, errors.Join(late.RunNow(), <-results)) // No other node has run this tick.
 	if text := logged.String(); strings.Count(text, "run skipped") != 2 || strings.Contains(text, "known gocron") {
 		t.Errorf("want one warning per late skip, got %q", text)
+	}
+}
+
+func TestOnlyAQueuedRunNeedsTheClaimRole(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "credentials.toml")
+	token, err := exec.Command(os.Getenv("CLAIMLOCK_BIN"), "credential", "new", "--name=app", "--tenant=default", "--role=lock", "--file", file).Output()
+	must(t, err)
+	client, err := claimlock.New(claimlock.Config{Endpoint: claimlocktest.Start(t, "--credentials-file", file), Credential: strings.TrimSpace(string(token))})
+	must(t, err)
+	defer client.Close()
+
+	// The second run also shows that the first has left no lock.
+	for _, options := range [][]gocron.SchedulerOption{{gocron.WithLimitConcurrentJobs(1, gocron.LimitModeWait)}, nil} {
+		locker, err := claimlockgocron.NewLocker(client, claimlock.LockOptions{HoldAtLeast: time.Minute})
+		must(t, err)
+		scheduler, err := gocron.NewScheduler(append(options, gocron.WithDistributedLocker(locker))...)
+		must(t, err)
+		result := make(chan error, 1)
+		_, err = scheduler.NewJob(gocron.OneTimeJob(gocron.OneTimeJobStartImmediately()), gocron.NewTask(func() { result <- nil }), gocron.WithName("report"),
+			gocron.WithEventListeners(gocron.AfterLockError(func(_ uuid.UUID, _ string, err error) { result <- err })))
+		must(t, err)
+		scheduler.Start()
+		got := <-result
+		must(t, scheduler.Shutdown())
+		if queued := options != nil; (got != nil) != queued || queued && !strings.Contains(got.Error(), "--role claim") {
+			t.Errorf("queued %v: got %v", queued, got)
+		}
 	}
 }

@@ -65,7 +65,7 @@ func typedValue(client *claimlock.Client) {
 		Scan   []byte
 	}
 	want := receipt{cents, time.Unix(1e9, 5).UTC(), []byte{0, 255}}
-	request := claimlock.Request{Key: "stored-value", Scope: "ann", Operation: "charge", JSON: want, Retention: time.Hour}
+	request := claimlock.Request{Key: "stored-value", Scope: "ann", Operation: "charge", JSON: want, Retention: time.Hour, OnLeaseOver: claimlock.TakeOver}
 	got, _, err := claimlock.Do(ctx, client, request, stored[*claimlock.Claim](want))
 	check(err == nil && fmt.Sprint(got) == fmt.Sprint(want), got, err)
 	request.Operation = "refund"

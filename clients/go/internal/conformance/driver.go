@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"log"
 	"os"
@@ -182,9 +183,14 @@ func (h handle) run(ctx context.Context, cmd command) (any, error) {
 	case cmd.Do == "checkpoint":
 		return object{"outcome": "saved"}, h.claim.SaveCheckpoint(ctx, cmd.Data)
 	case cmd.Do == "downstreamKey":
-		return object{"key": h.claim.DownstreamKey(cmd.Name)}, nil
+		return downstreamKey(h.claim, cmd.Name)
 	}
 	return nil, kindError("INVALID")
+}
+
+func downstreamKey(claim *claimlock.Claim, name string) (_ any, err error) {
+	defer func() { err, _ = recover().(error) }()
+	return object{"key": claim.DownstreamKey(name)}, nil
 }
 
 // work blocks until finish, fail or cancel. It continues after a loss, so that cases can check what happens then.
@@ -241,7 +247,7 @@ func (d *driver) withLock(ctx context.Context, cmd command) (any, error) {
 	})
 	switch {
 	case errors.Is(err, claimlock.ErrLockHeld):
-		err = errors.Join(kindError("HELD"), err)
+		err = fmt.Errorf("%w: %w", kindError("HELD"), err)
 	case errors.Is(err, claimlock.ErrLeaseLost):
 		err = errors.Join(kindError("LOST"), err)
 	}

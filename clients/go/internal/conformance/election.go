@@ -15,7 +15,7 @@ func (d *driver) lead(ctx context.Context, cmd command) error {
 		return kindError("INVALID") // LeadOptions cannot express it.
 	}
 	options := claimlock.LeadOptions{
-		Holder: cmd.Holder, Lease: cmd.LeaseMs.duration(), LockDelay: cmd.LockDelayMs.duration(), Grace: cmd.GraceMs.duration(), OnError: d.onError(cmd),
+		Holder: cmd.Holder, Lease: cmd.LeaseMs.duration(), LockDelay: cmd.LockDelayMs.Duration, Grace: cmd.GraceMs.duration(), OnError: d.onError(cmd),
 	}
 	return d.client.Lead(ctx, cmd.Resource, options, func(ctx context.Context, term int64) error {
 		h := handle{ctx: ctx, linger: new(atomic.Bool)}

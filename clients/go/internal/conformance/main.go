@@ -15,10 +15,11 @@ func main() {
 		log.Fatal("usage: conformance driver|orders")
 	}
 	client, err := claimlock.FromEnv(claimlock.Config{})
-	if err == nil {
-		err = modes[os.Args[1]](client)
-	}
 	if err != nil {
+		log.Print(err)
+		os.Exit(2)
+	}
+	if err := modes[os.Args[1]](client); err != nil {
 		log.Fatal(err)
 	}
 }

@@ -58,7 +58,7 @@ func (s *shop) routes(client *claimlock.Client) http.Handler {
 	}
 	defaults := func(*options) {}
 	uncertain := func(o *options) { o.OnLeaseOver = claimlock.MarkUncertain }
-	create := http.HandlerFunc(s.create)
+	create := limit(http.HandlerFunc(s.create))
 
 	mux := http.NewServeMux()
 	for pattern, change := range map[string]func(*options){
@@ -80,6 +80,10 @@ func (s *shop) routes(client *claimlock.Client) http.Handler {
 	} {
 		mux.Handle(pattern, protect(create, change))
 	}
+	application := http.NewServeMux()
+	application.Handle("/orders/any", create)
+	mux.Handle("PUT /orders/any", protect(application, defaults))
+	mux.Handle("DELETE /orders/any", protect(application, defaults))
 	mux.Handle("POST /orders/private", authenticate(protect(create, defaults)))
 	mux.Handle("POST /orders/nested", protect(protect(create, uncertain), defaults))
 	mux.Handle("POST /orders/timed", http.TimeoutHandler(protect(create, defaults), 2*time.Second, ""))
@@ -115,6 +119,16 @@ func authenticate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("X-User") == "" {
 			http.Error(w, "unauthorized", http.StatusUnauthorized)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func limit(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if status, err := strconv.Atoi(r.Header.Get("X-Limit")); err == nil {
+			http.Error(w, "limited", status)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -266,6 +280,9 @@ func render(header http.Header, order int, steps map[string]string, r *http.Requ
 		header.Set("X-Hop", "1")
 		header.Set("Keep-Alive", "timeout=7")
 		header.Set("Proxy-Authenticate", "Basic")
+	}
+	if steps["credential"] != "" {
+		header.Set("Authorization", fmt.Sprint("Bearer secret-", order))
 	}
 	if steps["twice"] != "" {
 		header["Link"] = []string{fmt.Sprintf(`</orders/%d>; rel="self"`, order), `</orders>; rel="collection"`}

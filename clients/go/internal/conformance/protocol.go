@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"strconv"
 	"time"
 
@@ -23,31 +24,47 @@ type millis int64
 
 func (m millis) duration() time.Duration { return time.Duration(m) * time.Millisecond }
 
+// A delay is a lock delay, for which 0 differs from none.
+type delay struct{ time.Duration }
+
+func (d *delay) UnmarshalJSON(text []byte) error {
+	var value millis
+	err := json.Unmarshal(text, &value)
+	d.Duration = cmp.Or(value.duration(), claimlock.NoLockDelay)
+	return err
+}
+
 // A command has the arguments of all commands of the driver protocol.
 type command struct {
 	ID, Call                                          int64
 	Do, As, Of                                        string
-	Key, Scope, Operation, Resource, Token, Holder    string
+	Key, Operation, Resource, Token, Holder           string
 	OnLeaseOver, Effect, Reason, Name, Mode, Method   string
 	Ticket                                            string
 	Renew                                             *bool
 	JSON                                              *string
 	Body, Fingerprint, Data                           []byte
 	LeaseMs, WaitMs, RetentionMs, ResponseRetentionMs millis
-	HoldAtLeastMs, LockDelayMs, TimeoutMs, GraceMs    millis
+	HoldAtLeastMs, TimeoutMs, GraceMs                 millis
+	LockDelayMs                                       delay
 	MaxHolders                                        int32
 	KeepCheckpoint, EndOnClose                        bool
 	Response                                          *response
 	Resources                                         []command
-	Request                                           json.RawMessage
+	Scope, Request                                    json.RawMessage
 }
 
 func (c command) request() claimlock.Request {
 	policies := map[string]claimlock.Policy{"TAKE_OVER": claimlock.TakeOver, "MARK_UNCERTAIN": claimlock.MarkUncertain}
 	request := claimlock.Request{
-		Key: c.Key, Scope: c.Scope, Operation: c.Operation, Body: c.Body, Fingerprint: c.Fingerprint,
+		Key: c.Key, Operation: c.Operation, Body: c.Body, Fingerprint: c.Fingerprint,
 		Token: c.Token, Holder: c.Holder, OnLeaseOver: policies[c.OnLeaseOver],
 		Lease: c.LeaseMs.duration(), Retention: c.RetentionMs.duration(), Wait: c.WaitMs.duration(),
+	}
+	if c.Scope != nil {
+		var scope any
+		_ = json.Unmarshal(c.Scope, &scope)
+		request.Scope = fmt.Sprint(scope) // As an application would format a missing user.
 	}
 	if c.JSON != nil {
 		request.JSON = json.RawMessage(*c.JSON)
@@ -59,7 +76,7 @@ func (c command) lockOptions() claimlock.LockOptions {
 	return claimlock.LockOptions{
 		Token: c.Token, Holder: c.Holder, Shared: c.Mode == "SHARED", MaxHolders: c.MaxHolders, EndOnClose: c.EndOnClose,
 		Lease: c.LeaseMs.duration(), Wait: c.WaitMs.duration(),
-		HoldAtLeast: c.HoldAtLeastMs.duration(), LockDelay: c.LockDelayMs.duration(),
+		HoldAtLeast: c.HoldAtLeastMs.duration(), LockDelay: c.LockDelayMs.Duration,
 		FixedLease: c.Renew != nil && !*c.Renew,
 	}
 }
@@ -125,6 +142,8 @@ func reply(id int64, result any, err error) object {
 		failure["kind"] = kind
 	} else if outcome := outcomeOf(err); outcome != nil {
 		return object{"id": id, "ok": outcome}
+	} else if errors.Is(err, claimlock.ErrUsage) {
+		failure["kind"] = "INVALID"
 	} else if errors.Is(err, context.Canceled) {
 		failure["kind"] = "CANCELLED"
 	} else if e, ok := errors.AsType[*claimlock.RPCError](err); ok {

@@ -70,7 +70,7 @@ func TestGooseAndCheckout(t *testing.T) {
 	expect(t, migrate(migrations), nil)
 
 	must(app.Exec("CREATE TABLE orders (id serial, key text)"))
-	calls, request := must(openCallsPool(url)), claimlock.Request{Key: rand.Text()}
+	calls, request := must(openCallsPool(url)), claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
 	defer calls.Close()
 	for range 2 {
 		claim := begin(t, client, request)

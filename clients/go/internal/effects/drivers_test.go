@@ -106,7 +106,7 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 	t.Parallel()
 	ctx := t.Context()
 	t.Run("once", func(t *testing.T) {
-		request, order := claimlock.Request{Key: rand.Text() + `'"\?$1`}, 0
+		request, order := claimlock.Request{Key: rand.Text() + `'"\?$1`, OnLeaseOver: claimlock.TakeOver}, 0
 		insert := func(_ context.Context, tx Tx) (id int, err error) {
 			err = query(tx, &id, insertOrder, request.Key)
 			return id, err
@@ -129,6 +129,23 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 			}
 			expect(t, claim.Abandon(ctx, claimlock.AbandonOptions{}), nil)
 		}
+	})
+	t.Run("commit after the work", func(t *testing.T) {
+		place := func(request claimlock.Request, transact func(func(Tx) error) error) error {
+			_, _, err := claimlock.Do(ctx, client, request, func(ctx context.Context, claim *claimlock.Claim) (string, error) {
+				return "placed", transact(func(tx Tx) error {
+					_, err := claimlock.Once(ctx, claim, tx, "order", func(context.Context, Tx) (int, error) { return 1, nil })
+					return err
+				})
+			})
+			return err
+		}
+		request := newRequest()
+		expect(t, transact(func(outer Tx) error {
+			return place(request, func(work func(Tx) error) error { return work(outer) })
+		}), claimlock.ErrUsage)
+		expect(t, place(request, transact), claimlock.ErrUncertain)
+		expect(t, place(newRequest(), transact), nil)
 	})
 	t.Run("rollback during once", func(t *testing.T) {
 		started, rolledBack, result := make(chan struct{}), make(chan struct{}), make(chan error)
@@ -154,7 +171,7 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 	})
 	t.Run("call once", func(t *testing.T) {
 		for _, failure := range []error{nil, errTimeout} {
-			request, runs := claimlock.Request{Key: rand.Text()}, 0
+			request, runs := claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}, 0
 			for _, want := range []error{failure, nil} {
 				claim := begin(t, client, request)
 				ctx, cancel := context.WithCancel(ctx)
@@ -236,9 +253,9 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 				return err
 			})
 		}
-		request := claimlock.Request{Key: rand.Text(), JSON: 1}
+		request := claimlock.Request{Key: rand.Text(), JSON: 1, OnLeaseOver: claimlock.TakeOver}
 		expect(t, once(request, ""), nil)
-		expect(t, once(claimlock.Request{Key: request.Key, JSON: 2}, ""), claimlock.ErrMismatch)
+		expect(t, once(claimlock.Request{Key: request.Key, JSON: 2, OnLeaseOver: claimlock.TakeOver}, ""), claimlock.ErrMismatch)
 		other := must(db.BeginTx(ctx, nil))
 		must(other.Exec("SELECT FROM claimlock_effects WHERE key = $1 FOR UPDATE", request.Key))
 		expect(t, once(request, ""), claimlock.ErrInFlight)

@@ -99,7 +99,7 @@ type payment struct {
 }
 
 func (p *payment) attempt(t *testing.T, client *claimlock.Client, handle any) error {
-	p.claim = begin(t, client, claimlock.Request{Key: p.key})
+	p.claim = begin(t, client, claimlock.Request{Key: p.key, OnLeaseOver: claimlock.TakeOver})
 	defer p.claim.Abandon(t.Context(), claimlock.AbandonOptions{})
 	_, err := claimlock.CallOnce(t.Context(), p.claim, handle, "charge", claimlock.Call[int]{
 		Run:     func(context.Context, *claimlock.Try) (int, error) { p.runs++; return p.runs, nil },

@@ -82,6 +82,39 @@ func TestRetryResolvesStep(t *testing.T) {
 	}
 }
 
+// An executor hides the driver of its transaction.
+type executor struct{ tx *sql.Tx }
+
+func (e executor) QueryText(ctx context.Context, statement string, args ...string) (text string, err error) {
+	values := make([]any, len(args))
+	for i, arg := range args {
+		values[i] = arg
+	}
+	err = e.tx.QueryRowContext(ctx, statement, values...).Scan(&text)
+	return text, err
+}
+
+func TestTransactionOutsideTheClaim(t *testing.T) {
+	var tx *sql.Tx
+	place := func(ctx context.Context, claim *claimlock.Claim) {
+		tx = must(db.BeginTx(t.Context(), nil))
+		must(claimlock.Once(ctx, claim, executor{tx}, "order", func(context.Context, executor) (int, error) { return 1, nil }))
+	}
+	for _, want := range []error{claimlock.ErrUsage, nil} {
+		claim := begin(t, client, newRequest())
+		if place(t.Context(), claim); want == nil {
+			expect(t, tx.Commit(), nil)
+		}
+		expect(t, claim.Complete(t.Context(), nil, claimlock.CompleteOptions{}), want)
+	}
+
+	key, protect := newRequest().Key, client.Middleware(claimlock.HTTPOptions{Shared: true, OnLeaseOver: claimlock.MarkUncertain})
+	app := protect(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { place(r.Context(), claimlock.ClaimFrom(r.Context())) }))
+	if first, retry := post(app, "/", key), post(app, "/", key); !strings.Contains(first, "misconfigured") || retry != "uncertain" {
+		t.Errorf("got %q, then %q", first, retry)
+	}
+}
+
 func TestPendingUnderMiddleware(t *testing.T) { withEachTimeOut(t, testPendingUnderMiddleware) }
 
 func testPendingUnderMiddleware(t *testing.T, timeOut func(context.Context, *claimlock.Claim) error) {

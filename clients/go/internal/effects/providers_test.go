@@ -21,7 +21,7 @@ type recipe func(client *http.Client, url string, cents int) claimlock.Call[Char
 func attemptCheckout(t *testing.T, key string, pay claimlock.Call[Charge]) string {
 	shop := newShop(db, db, nil)
 	shop.Pay = func(int) claimlock.Call[Charge] { return pay }
-	claim := begin(t, client, claimlock.Request{Key: key})
+	claim := begin(t, client, claimlock.Request{Key: key, OnLeaseOver: claimlock.TakeOver})
 	defer claim.Abandon(t.Context(), claimlock.AbandonOptions{})
 	switch order, err := newCheckout(shop).Run(t.Context(), claim, db, 100); {
 	case errors.Is(err, claimlock.ErrInFlight):

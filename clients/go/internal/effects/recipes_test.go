@@ -64,7 +64,7 @@ func (s Shop) PlaceOrder(ctx context.Context, steps *claimlock.Steps, cents int)
 
 // Call this once, at startup. A handler then calls checkout.Run(ctx, claimlock.ClaimFrom(ctx), shop.Calls, cents).
 func newCheckout(shop Shop) *claimlock.Resumable[int, int64] {
-	return claimlock.NewResumable("checkout", shop.PlaceOrder, claimlock.ResumableOptions{Strict: true})
+	return claimlock.NewResumable("checkout", shop.PlaceOrder, claimlock.ResumableOptions{})
 }
 
 // serveAndResume returns once serve has, and the running functions have ended. Close the pools after that.

@@ -49,6 +49,7 @@ func TestRefusedRun(t *testing.T) {
 		"outside any transaction":     {tx, nil},
 		"cannot run in a transaction": {conn, nil},
 		"cannot be stored":            {db, make(chan int)},
+		"unexported field":            {db, struct{ Currency, cents any }{"usd", 500}},
 		"the limit is 65536":          {db, strings.Repeat("x", 1<<16)},
 	} {
 		var claim *claimlock.Claim
@@ -101,9 +102,10 @@ func TestRenamedMember(t *testing.T) {
 		cents := map[string]int{"input": 4200}[subject]
 		key := leaveDue(t, claimlock.NewResumable(name, func(ctx context.Context, steps *claimlock.Steps, _ old) (old, error) {
 			return must(claimlock.CallOnceIn(ctx, steps, db, "charge", paid)), errTimeout
-		}, claimlock.ResumableOptions{}), old{cents})
-		for want, isStrict := range []bool{true, false} {
+		}, claimlock.ResumableOptions{Strict: false}), old{cents})
+		for _, isStrict := range []any{nil, true, false} {
 			makeDue(key)
+			want := map[any]int{false: 1}[isStrict]
 			counts := must(claimlock.NewResumable(name, func(ctx context.Context, steps *claimlock.Steps, _ renamed) (int, error) {
 				_, err := claimlock.CallOnceIn(ctx, steps, db, "charge", claimlock.Call[renamed]{
 					Run:     func(context.Context, *claimlock.Try) (renamed, error) { return renamed{}, errTimeout },
@@ -122,6 +124,26 @@ func TestRenamedMember(t *testing.T) {
 			t.Errorf("no warning names the member of the %s", subject)
 		}
 	}
+}
+
+func TestBareStepRefusesOnlyARename(t *testing.T) {
+	type stored struct{ ID, Cents int }
+	request := claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
+	expect(t, bareCall(t, request, stored{1, 4200}), nil)
+	expect(t, bareCall(t, request, struct{ ID int }{}), nil)
+	expect(t, bareCall(t, request, struct{ ID, Cents, Fee int }{}), nil)
+	expect(t, bareCall(t, request, struct{ ID, Amount int }{}), claimlock.ErrUsage)
+	expect(t, bareCall(t, request, struct{ ID, Amount int }{}), claimlock.ErrUsage) // A second call would have succeeded.
+}
+
+func bareCall[T any](t *testing.T, request claimlock.Request, result T) error {
+	claim := begin(t, client, request)
+	defer claim.Abandon(t.Context(), claimlock.AbandonOptions{})
+	_, err := claimlock.CallOnce(t.Context(), claim, db, "charge", claimlock.Call[T]{
+		Run:     func(context.Context, *claimlock.Try) (T, error) { return result, nil },
+		Recover: func(context.Context, string) (T, error) { return result, nil },
+	})
+	return err
 }
 
 func TestRefusedResumer(t *testing.T) {

@@ -35,7 +35,7 @@ func TestUpgradeReadsBothForms(t *testing.T) {
 		`{"id": "1", "paid": false}`:     "declined",
 		`{"id": "1"}`:                    "error",
 	} {
-		request := claimlock.Request{Key: newRequest().Key}
+		request := claimlock.Request{Key: newRequest().Key, OnLeaseOver: claimlock.TakeOver}
 		old := begin(t, client, request)
 		result := func(context.Context, string) (json.RawMessage, error) { return json.RawMessage(stored), nil }
 		must(claimlock.CallOnce(t.Context(), old, db, "charge", claimlock.Call[json.RawMessage]{

@@ -101,7 +101,7 @@ func TestFrameworks(t *testing.T) {
 			"POST /redirect 308 replay", "POST /mounted 200 replay", "POST /goroutine/error 402 response-gone",
 			"POST /wrapped/error 402 response-gone", "POST /wrapped/panic 500 uncertain",
 		},
-		e5: {"PUT /error 402 replay", "POST /wrapped/error 402 response-gone", "PUT /wrapped/error 402 declined"},
+		e5: {"PUT /error 402 replay", "POST /wrapped/error 402 response-gone", "PUT /wrapped/error 402 response-gone"},
 		g: {
 			"POST /json 201 replay", "DELETE /status 204 replay", "POST /abort 402 replay", "POST /error 402 uncertain",
 			"POST /panic 500 uncertain", "POST /bind 400 replay", "POST /redirect 308 replay", "POST /mounted 200 replay",

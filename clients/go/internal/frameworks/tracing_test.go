@@ -59,7 +59,7 @@ func TestServerSpansDescendFromTheCaller(t *testing.T) {
 	for _, key := range []string{"first", "second"} {
 		ctx, span := otel.Tracer("test").Start(t.Context(), key)
 		callers[span.SpanContext().SpanID()] = key
-		_, _, _ = claimlock.Do(ctx, client, claimlock.Request{Key: key}, func(context.Context, *claimlock.Claim) (int, error) { return 1, nil })
+		_, _, _ = claimlock.Do(ctx, client, claimlock.Request{Key: key, OnLeaseOver: claimlock.TakeOver}, func(context.Context, *claimlock.Claim) (int, error) { return 1, nil })
 	}
 	_ = client.Close()
 	server.Stop() // Flushes its spans.
@@ -81,9 +81,9 @@ func TestRotationsLeaveNoErrors(t *testing.T) {
 	client, recorder := tracedClient(t, testserver.New(t, "--max-stream-duration=1s"))
 	ctx, request := otel.Tracer("test").Start(t.Context(), "request")
 	lock := must(client.Lock(ctx, "held", claimlock.LockOptions{EndOnClose: true}))
-	claim, _, _ := client.Begin(ctx, claimlock.Request{Key: "held"})
+	claim, _, _ := client.Begin(ctx, claimlock.Request{Key: "held", OnLeaseOver: claimlock.TakeOver})
 	time.AfterFunc(2500*time.Millisecond, func() { _ = claim.Complete(ctx, &claimlock.Response{}, claimlock.CompleteOptions{}) })
-	if _, replay, err := client.Begin(ctx, claimlock.Request{Key: "held", Wait: time.Minute}); replay == nil {
+	if _, replay, err := client.Begin(ctx, claimlock.Request{Key: "held", Wait: time.Minute, OnLeaseOver: claimlock.TakeOver}); replay == nil {
 		t.Errorf("got %v, want a replay", err)
 	}
 	time.AfterFunc(2500*time.Millisecond, func() { must(lock.Release(ctx)) })

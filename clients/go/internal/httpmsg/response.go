@@ -19,7 +19,22 @@ const maxDecoded = 32 << 20
 // Hop-by-hop headers, and those that are valid only for the original response.
 var notStored = []string{
 	"connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
-	"transfer-encoding", "upgrade", "content-length", "date", "set-cookie", "idempotency-replayed",
+	"transfer-encoding", "upgrade", "content-length", "date", "idempotency-replayed",
+}
+
+var credentialHeaders = []string{
+	"set-cookie", "set-cookie2", "authorization", "authentication-info", "proxy-authentication-info", "x-auth-token",
+}
+
+func isCredential(name string) bool { return slices.Contains(credentialHeaders, strings.ToLower(name)) }
+
+// WithoutCredentials returns a copy of the response without the headers that only the first caller may receive.
+func WithoutCredentials(response *pb.StoredResponse) *pb.StoredResponse {
+	if response == nil {
+		return nil
+	}
+	headers := slices.DeleteFunc(slices.Clone(response.Headers), func(h *pb.Header) bool { return isCredential(h.GetName()) })
+	return &pb.StoredResponse{Status: response.Status, Headers: headers, Body: response.Body}
 }
 
 // StoredHeaders selects the headers to replay. Those that are unchanged since before belong to outer middleware,
@@ -28,7 +43,7 @@ func StoredHeaders(header, before http.Header) (stored []*pb.Header) {
 	hopByHop := tokens(header["Connection"])
 	for _, name := range slices.Sorted(maps.Keys(header)) {
 		lower := strings.ToLower(name)
-		if slices.Contains(notStored, lower) || slices.Contains(hopByHop, lower) ||
+		if slices.Contains(notStored, lower) || isCredential(name) || slices.Contains(hopByHop, lower) ||
 			strings.HasPrefix(name, http.TrailerPrefix) || slices.Equal(header[name], before[name]) {
 			continue
 		}

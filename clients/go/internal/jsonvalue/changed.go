@@ -13,6 +13,11 @@ import (
 // Changed returns the path of a member of text that decoding it as a T has lost or changed, or "" if there is none.
 // The path of the whole value is "$". Members that only T has are ignored, so that optional ones can be added.
 func Changed[T any](text []byte, decoded T) (path string) {
+	return compare(text, decoded, func(c comparison, stored, kept any) string { return c.changed(stored, kept, "$") })
+}
+
+// compare calls find with the trees of text and of its decoded value, unless they are the same.
+func compare[T any](text []byte, decoded T, find func(c comparison, stored, kept any) string) string {
 	// The check must not fail a program whose own MarshalJSON or UnmarshalJSON panics for a value that it never saw before.
 	defer func() { _ = recover() }()
 	again, err := json.Marshal(decoded)
@@ -30,7 +35,7 @@ func Changed[T any](text []byte, decoded T) (path string) {
 		}
 		return differs(kept, tree(marshal(other)), tree(marshal(repeated)))
 	}}
-	return c.changed(stored, kept, "$")
+	return find(c, stored, kept)
 }
 
 // differs ignores the parts that also differ in repeated, a second decoding of the same JSON, such as a random default.

@@ -17,18 +17,26 @@ var stateless = []string{"sync", "context", "log", "log/slog"}
 
 var warned sync.Map // Of reflect.Type.
 
-// Marshal is [json.Marshal], but refuses a struct whose content would be dropped. It only warns about unexported
-// fields next to exported ones, because programs use them to leave data out on purpose.
-func Marshal(value any) ([]byte, error) {
+// Marshal is [json.Marshal], but refuses a struct whose whole content would be dropped. It only warns about unexported
+// fields next to exported ones, because the work that returned them has already happened.
+func Marshal(value any) ([]byte, error) { return checker{}.marshal(value) }
+
+// MarshalRequest is [json.Marshal], but refuses any field that would be dropped, unless it is tagged `json:"-"`.
+func MarshalRequest(value any) ([]byte, error) { return checker{isRequest: true}.marshal(value) }
+
+type checker struct {
+	isRequest bool
+	followed  map[reflect.Value]bool // Pointers. A field that JSON omits as shadowed can be part of a cycle.
+}
+
+func (c checker) marshal(value any) ([]byte, error) {
 	text, err := json.Marshal(value)
 	if err != nil {
 		return nil, err
 	}
-	return text, checker{}.check(reflect.ValueOf(value), false)
+	c.followed = map[reflect.Value]bool{}
+	return text, c.check(reflect.ValueOf(value), false)
 }
-
-// A checker holds the pointers that it has followed. A field that JSON omits as shadowed can be part of a cycle.
-type checker map[reflect.Value]bool
 
 func (c checker) check(v reflect.Value, embedded bool) error {
 	if isEmpty(v) {
@@ -36,12 +44,12 @@ func (c checker) check(v reflect.Value, embedded bool) error {
 	}
 	switch kind := v.Kind(); {
 	case kind == reflect.Pointer, kind == reflect.Interface:
-		if !c[v] {
-			c[v] = true
+		if !c.followed[v] {
+			c.followed[v] = true
 			return c.check(v.Elem(), embedded && kind == reflect.Pointer)
 		}
 	case implements[json.Marshaler](v), implements[encoding.TextMarshaler](v):
-		return checkPromotion(v)
+		return c.checkPromotion(v)
 	case kind == reflect.Struct:
 		return c.checkStruct(v, embedded)
 	case kind == reflect.Map, (kind == reflect.Slice || kind == reflect.Array) && v.Type().Elem().Kind() != reflect.Uint8:
@@ -55,6 +63,12 @@ func (c checker) check(v reflect.Value, embedded bool) error {
 }
 
 func (c checker) checkStruct(v reflect.Value, embedded bool) error {
+	if c.isRequest && !embedded {
+		if err := checkHidden(v); err != nil {
+			return err
+		}
+	}
+	_, isProto := reflect.PointerTo(v.Type()).MethodByName("ProtoReflect")
 	dropped := ""
 	for field, value := range v.Fields() {
 		switch tag := field.Tag.Get("json"); {
@@ -63,36 +77,73 @@ func (c checker) checkStruct(v reflect.Value, embedded bool) error {
 			if err := c.check(value, field.Anonymous && tag == "" && (embedded || hasExported(v.Type()))); err != nil {
 				return err
 			}
+		case isPlumbing(field), isProto && (!c.isRequest || isProtoBookkeeping(field, value)):
 		default:
 			dropped = field.Name
 		}
 	}
-	if _, isProto := reflect.PointerTo(v.Type()).MethodByName("ProtoReflect"); dropped == "" || isProto {
+	if dropped == "" {
 		return nil
 	}
-	err := fmt.Errorf("JSON drops the unexported field %s of %v; export it, add a MarshalJSON method with a value receiver, or tag it `json:\"-\"`", dropped, v.Type())
+	if isProto {
+		return fmt.Errorf("JSON drops the field %s of %v; encode it with protojson, and pass a json.RawMessage", dropped, v.Type())
+	}
+	err := fmt.Errorf("JSON drops the unexported field %s of %v; export it, or add a MarshalJSON method with a value receiver; "+
+		"to leave it out, which keeps the fingerprints of existing keys, tag it `json:\"-\"`", dropped, v.Type())
 	if !embedded && !hasExported(v.Type()) {
 		if v.IsZero() { // Decoding restores it, and no other value of its type is accepted.
 			return nil
 		}
 		return err
 	}
+	if c.isRequest {
+		return err
+	}
 	if _, done := warned.LoadOrStore(v.Type(), true); !done {
-		slog.Warn("claimlock: a field is neither compared nor stored", "error", err)
+		slog.Warn("claimlock: a field is not stored", "error", err)
+	}
+	return nil
+}
+
+// isPlumbing is true for padding, and for an unexported field such as a *sync.Mutex or a *slog.Logger.
+func isPlumbing(field reflect.StructField) bool {
+	return field.Name == "_" || slices.Contains(stateless, pointee(field.Type).PkgPath())
+}
+
+// isProtoBookkeeping is false for the content of a message, which is unexported with the opaque API and in extensions.
+func isProtoBookkeeping(field reflect.StructField, value reflect.Value) bool {
+	return slices.Contains([]string{"state", "sizeCache", "unknownFields"}, field.Name) || field.Name == "extensionFields" && value.IsZero()
+}
+
+// checkHidden detects a field that is not encoded because another has its name, as when two embedded structs have an ID.
+func checkHidden(v reflect.Value) error {
+	for _, m := range membersOf(v.Type()) {
+		if !m.hidden {
+			continue
+		}
+		if value, err := v.FieldByIndexErr(m.index); err == nil && !value.IsZero() {
+			return fmt.Errorf("JSON drops a field %q of %v, because another has that name; rename it in a `json` tag; "+
+				"to leave it out, which keeps the fingerprints of existing keys, set it to zero", m.name, v.Type())
+		}
 	}
 	return nil
 }
 
 // checkPromotion detects a struct that is encoded as only its embedded field, as happens with time.Time.
-func checkPromotion(v reflect.Value) error {
+func (c checker) checkPromotion(v reflect.Value) error {
 	if v.Kind() != reflect.Struct || !v.CanInterface() {
 		return nil
 	}
 	var promoted, dropped string
 	for field, value := range v.Fields() {
+		encodesItself := implements[json.Marshaler](value) || c.isRequest && implements[encoding.TextMarshaler](value)
 		switch {
-		case !field.IsExported(), field.Tag.Get("json") == "-":
-		case field.Anonymous && implements[json.Marshaler](value) && bytes.Equal(encode(v), encode(value)):
+		case field.Tag.Get("json") == "-":
+		case !field.IsExported():
+			if c.isRequest && !isEmpty(value) && !isPlumbing(field) && value.Kind() != reflect.Bool {
+				dropped = field.Name
+			}
+		case field.Anonymous && encodesItself && bytes.Equal(encode(v), encode(value)):
 			promoted = field.Name
 		case !isEmpty(value) && !value.IsZero() && value.Kind() != reflect.Bool: // A nullable wrapper encodes its flag as null.
 			dropped = field.Name
