@@ -194,6 +194,7 @@ def held(error: claimlock.LockHeld) -> Answer:
     ]
     return {
         "outcome": "held",
+        "message": str(error),
         "resource": error.resource,
         "holders": holders,
         "retryAfterMs": ms(error.retry_after or 0.0),
@@ -812,10 +813,15 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--mode", choices=("sync", "async"), default="sync")
     mode = parser.parse_args().mode
-    if mode == "async":
-        asyncio.run(AsyncDriver().run())
+    try:
+        driver = AsyncDriver() if mode == "async" else SyncDriver()
+    except claimlock.BadSettings as error:
+        print(error, file=sys.stderr)
+        sys.exit(2)
+    if isinstance(driver, AsyncDriver):
+        asyncio.run(driver.run())
     else:
-        SyncDriver().run()
+        driver.run()
 
 
 if __name__ == "__main__":

@@ -13,12 +13,13 @@ from ._core import election, group
 from ._core.client import Core
 from ._core.effects import steps
 from ._core.effects.call_step import CallStep
-from ._core.handles import ClaimCore, HandleRef, LockCore
+from ._core.handles import ClaimCore, HandleRef
+from ._core.held_lock import LockCore
 from ._core.idempotency import idempotency
 from ._core.lease.cancel_on_loss import CancelOnLoss
 from ._core.util import deferred
 from .errors import CallFailed, ErrorKind, LockHeld
-from .request import Duration, Effect, LockMode, LockRequest, Request, Response
+from .request import Duration, Effect, LockMode, LockRequest, Mode, Request, Response
 from .settings import Settings
 from .signals import AsyncLossSignal
 from .steps import NotFound
@@ -51,6 +52,7 @@ class AsyncClaimlock:
         traceparent: str | None = None,
         pipeline: bool = False,
         load_shedding: bool = True,
+        insecure: bool = False,
     ) -> None:
         self._core = Core.from_overrides(
             endpoint=endpoint,
@@ -64,11 +66,12 @@ class AsyncClaimlock:
             traceparent=traceparent,
             pipeline=pipeline,
             load_shedding=load_shedding,
+            insecure=insecure,
         )
 
     @classmethod
     def from_settings(cls, settings: Settings) -> AsyncClaimlock:
-        """Creates a client from these settings, ignoring the environment."""
+        """Creates a client from these settings; see :meth:`claimlock.Claimlock.from_settings`."""
         return cls._of(Core(settings))
 
     @classmethod
@@ -159,7 +162,7 @@ class AsyncClaimlock:
         holder: str | None = None,
         lease: Duration | None = None,
         renew: bool = True,
-        mode: LockMode = LockMode.EXCLUSIVE,
+        mode: Mode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
         lock_delay: Duration | None = None,
@@ -195,7 +198,7 @@ class AsyncClaimlock:
         holder: str | None = None,
         lease: Duration | None = None,
         renew: bool = True,
-        mode: LockMode = LockMode.EXCLUSIVE,
+        mode: Mode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
         lock_delay: Duration | None = None,
@@ -322,7 +325,7 @@ class AsyncClaimlock:
         return await self._core.wait(lambda: self._core.call("ReleaseLock", message, pb.ReleaseLockResponse, timeout))
 
     async def close(self, timeout: Duration | None = None) -> None:
-        """Releases held claims and locks, and closes the connection; see :meth:`claimlock.Claimlock.close`."""
+        """Stops all renewals, and closes the connection; see :meth:`claimlock.Claimlock.close`."""
         await self._core.close_async(timeout)
 
     async def __aenter__(self) -> AsyncClaimlock:
@@ -394,10 +397,7 @@ class AsyncClaim:
         self._claim.raise_if_lost()
 
     def downstream_key(self, name: str) -> str:
-        """Derives a key that is the same on every attempt; see :meth:`claimlock.Claim.downstream_key`.
-
-        It differs between an unset tenant and ``default``, although the claim is the same. Prefer :meth:`reference`.
-        """
+        """Derives a key that is the same on every attempt; see :meth:`claimlock.Claim.downstream_key`."""
         return self._claim.downstream_key(name)
 
     def reference(self, name: str) -> str:
@@ -530,6 +530,8 @@ class AsyncHeldLock:
     ) -> Literal[False]:
         was_cancelled_here = self._canceller.stop(error) if self._canceller else False
         lost = await self._core.wait_cleanup(self._lock.cleanup())
+        if was_cancelled_here:
+            lost = lost or self._lock.loss.error(self._lock.what)
         if (was_cancelled_here or error is None) and lost is not None:
             raise lost from None
         return False
@@ -575,7 +577,10 @@ class AsyncLockGroup(group.GroupHandle):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> Literal[False]:
         was_cancelled_here = self._canceller and self._canceller.stop(error)
-        if (lost := await self._core.wait_cleanup(self._cleanup())) and (was_cancelled_here or error is None):
+        lost = await self._core.wait_cleanup(self._cleanup())
+        if was_cancelled_here:
+            lost = lost or self._group.error(self._group.what)
+        if (was_cancelled_here or error is None) and lost is not None:
             raise lost from None
         return False
 

@@ -1,7 +1,7 @@
 """Idempotency and locking decorators for Celery tasks.
 
 >>> @app.task(acks_late=True)
-... @idempotent_task(on_lease_over="take_over", retention=7 * 86_400)
+... @idempotent_task(scope="charges", on_lease_over="mark_uncertain", retention=7 * 86_400)
 ... def charge(order: int) -> dict: ...
 >>> @app.task
 ... @locked_task(lambda account: f"account/{account}", held="retry")
@@ -28,17 +28,28 @@ from celery.signals import worker_process_shutdown
 from . import outcome
 from ._core import runtime
 from ._core.effect import Entry, NotStarted, confine, refused_by
-from ._core.idempotency import transaction
+from ._core.idempotency import credentials, transaction
 from ._core.idempotency.arguments import Call, Function, Spelling, Text
+from ._core.idempotency.rules import required_policy
 from ._core.util import deferred
 from ._values import results
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .client import Claim, Claimlock, HeldLock
-from .errors import CallFailed, ClaimlockError, ErrorKind, InFlight, LeaseLost, LockHeld, Mismatch, Uncertain
+from .errors import (
+    CallFailed,
+    ClaimlockError,
+    ErrorKind,
+    InFlight,
+    LeaseLost,
+    LockHeld,
+    Mismatch,
+    Uncertain,
+    UsageError,
+)
 from .functions import default_client
 from .http.client_adapter import complete_later
 from .http.scope import normalize_scope
-from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request, Response
+from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, Mode, Request, Response
 
 __all__ = ["Postponed", "Skipped", "current_claim", "current_lock", "idempotent_task", "locked_task"]
 
@@ -73,7 +84,7 @@ def current_lock() -> HeldLock | None:
 
 def idempotent_task[**P, T](
     *,
-    on_lease_over: LeaseOverPolicy,
+    on_lease_over: LeaseOverPolicy | None = None,
     key: Text | None = None,
     scope: Text | None = None,
     fingerprint: Callable[..., Any] | None = None,
@@ -91,12 +102,12 @@ def idempotent_task[**P, T](
     Durations are seconds or timedeltas.
 
     Args:
-        on_lease_over: the policy if a worker stops renewing. With ``"take_over"``, the next delivery runs with
+        on_lease_over: required. If a worker stops renewing, with ``"take_over"`` the next delivery runs with
             ``current_claim().taken_over`` set. With ``"mark_uncertain"``, it raises ``Uncertain`` until an operator
             resolves the claim.
         key: a template such as ``"charge-{order}"``, or a function of the task's arguments. Defaults to the task id,
             which all deliveries and retries of a message share.
-        scope: the key's namespace, as a template or function. Defaults to the function's module and name.
+        scope: required. The key's namespace, such as ``"charges"``, as a template or function.
         fingerprint: a function of the arguments that returns the values to compare when a key is reused. Defaults to
             all arguments if ``key`` is set.
         in_flight: if another worker is running the task, ``"retry"`` requeues the delivery with the server's retry
@@ -112,7 +123,7 @@ def idempotent_task[**P, T](
     for ``NoEffect`` or ``self.retry(exc=NoEffect(...))``, otherwise UNKNOWN. A Celery retry (``self.retry`` or
     ``autoretry_for``) is the next attempt at the same claim. A task whose ``call_once`` is pending is requeued.
     """
-    policy = OnLeaseOver(on_lease_over)
+    policy = required_policy(on_lease_over)
     if (store_as is None) != (restore is None):
         raise ValueError("store_as and restore must be set together")
 
@@ -120,6 +131,11 @@ def idempotent_task[**P, T](
         _check_order(function, "idempotent_task")
         decorated = Function(function, None, allow_async=False)
         decorated.check_templates(key, scope)
+        if scope is None:
+            raise UsageError(
+                f"the task {decorated.name} needs a scope that stays the same if it is renamed. To keep its existing "
+                f'keys, add scope="{_ascii(decorated.name)}"'
+            )
 
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -134,7 +150,7 @@ def idempotent_task[**P, T](
                 return function(*args, **kwargs)
             request = Request(
                 key=name,
-                scope=_ascii(decorated.name) if scope is None else call.text("scope", scope),
+                scope=call.text("scope", scope),
                 lease=lease,
                 retention=retention,
                 on_lease_over=policy,
@@ -146,8 +162,9 @@ def idempotent_task[**P, T](
                 attempt = (client or default_client())._begin(requests, legacy)
             if not isinstance(attempt, outcome.Claimed):
                 return cast("T", _handle_duplicate(attempt, task, name, in_flight, restore))
-            claim, used_transactions = attempt.claim, transaction.watch(transactional)
+            claim = attempt.claim
             with _postponing_steps(claim, function), _under_claim(claim, function):
+                used_transactions = transaction.watch(transactional, claim._claim.work)
                 value = function(*args, **kwargs)
                 claim._claim.steps.check()
                 if error := deferred.not_run(function, value):
@@ -158,6 +175,7 @@ def idempotent_task[**P, T](
                     transaction.Uncommitted(claim, request, _record(value, store_as)).store_after(transactions)
                     return value
                 claim._claim.mark_done()
+                claim._claim.steps.check()
             _store(claim, _record(value, store_as), response_retention)
             return value
 
@@ -173,7 +191,7 @@ def locked_task[**P, T](
     wait: Duration = 0.0,
     lease: Duration | None = None,
     renew: bool = True,
-    mode: LockMode | Literal["exclusive", "shared"] = LockMode.EXCLUSIVE,
+    mode: Mode = LockMode.EXCLUSIVE,
     max_holders: int = 0,
     hold_at_least: Duration | None = None,
     lock_delay: Duration | None = None,
@@ -194,7 +212,7 @@ def locked_task[**P, T](
 
     Raises ``LeaseLost`` after the task if the lock was lost while it ran.
     """
-    lock_mode = LockMode(mode.upper())
+    lock_mode = LockMode(mode)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         _check_order(function, "locked_task")
@@ -203,6 +221,7 @@ def locked_task[**P, T](
         decorated.check_templates(resource)
 
         def acquire(call: _TaskCall) -> HeldLock:
+            transaction.refuse_lock()
             request = LockRequest(
                 call.text("resource", resource),
                 holder=secrets.token_hex(8) if held == "skip" else None,
@@ -219,7 +238,7 @@ def locked_task[**P, T](
             except LockHeld as error:
                 task = _running()
                 if held == "skip" and task and not any(each.holder in _undelivered(task) for each in error.holders):
-                    raise Skipped(f"the lock on {request.resource} is held") from error
+                    raise Skipped(f"the lock on {request.resource!r} is held") from error
                 _postpone(task, error)
 
         @functools.wraps(function)
@@ -314,6 +333,7 @@ def _handle_duplicate(
     match attempt:
         case outcome.Replay(Response() as response):
             stored = results.decode(response) if results.has_types(response) else json.loads(response.body)
+            stored = credentials.remove(stored)
             return stored if restore is None else restore(stored)
         case outcome.Replay():
             # Do not overwrite the result that the first delivery reported to Celery.
@@ -415,7 +435,7 @@ def _record(value: Any, store_as: Callable[[Any], Any] | None) -> Response | Non
             # Restore functions expect JSON-serializable values in their JSON form.
             with suppress(TypeError):
                 return Response(body=json.dumps(value).encode())
-        response = results.encode(value)
+        response = results.encode(credentials.remove(value))
         return response if results.has_types(response) else Response(body=json.dumps(value).encode())
     except Exception:
         # The work ran, so complete the claim even without a result.

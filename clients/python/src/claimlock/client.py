@@ -14,11 +14,12 @@ from ._core.client import Core
 from ._core.effects import steps
 from ._core.effects.call_step import CallStep
 from ._core.effects.coroutines import block
-from ._core.handles import ClaimCore, HandleRef, LockCore
-from ._core.idempotency import idempotency, transaction
+from ._core.handles import ClaimCore, HandleRef
+from ._core.held_lock import LockCore
+from ._core.idempotency import credentials, idempotency, transaction
 from ._core.util import deferred
 from .errors import CallFailed, ErrorKind, LockHeld
-from .request import Duration, Effect, LockMode, LockRequest, Request, Response
+from .request import Duration, Effect, LockMode, LockRequest, Mode, Request, Response
 from .settings import Settings
 from .signals import LossSignal
 from .steps import NotFound
@@ -56,6 +57,7 @@ class Claimlock:
         traceparent: str | None = None,
         pipeline: bool = False,
         load_shedding: bool = True,
+        insecure: bool = False,
     ) -> None:
         self._core = Core.from_overrides(
             endpoint=endpoint,
@@ -69,11 +71,12 @@ class Claimlock:
             traceparent=traceparent,
             pipeline=pipeline,
             load_shedding=load_shedding,
+            insecure=insecure,
         )
 
     @classmethod
     def from_settings(cls, settings: Settings) -> Claimlock:
-        """Creates a client from these settings, ignoring the environment."""
+        """Creates a client from these settings. If ``CLAIMLOCK_TENANT`` is set, they must name a tenant."""
         return cls._of(Core(settings))
 
     @classmethod
@@ -108,7 +111,7 @@ class Claimlock:
             requests, legacy = [replace(each, wait=0.0) for each in requests], None
         attempt = self._core.run(lambda: idempotency.begin(self._core, requests, legacy))
         if uncommitted and isinstance(attempt, outcome.InFlight):
-            return outcome.Replay(uncommitted.response)
+            return outcome.Replay(credentials.for_storage(requests[0], uncommitted.response))
         return outcome.Claimed(Claim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
 
     def idempotent[T](
@@ -161,7 +164,7 @@ class Claimlock:
             return idempotency.replayed(attempt, request, restore)
         with attempt.claim as claim:
             claim._claim.work.function = decorated
-            used_transactions = transaction.watch(transactional)
+            used_transactions = transaction.watch(transactional, claim._claim.work)
             with claim._claim.steps:
                 value = work(claim)
             if error := deferred.not_run(decorated or work, value):
@@ -197,7 +200,7 @@ class Claimlock:
         holder: str | None = None,
         lease: Duration | None = None,
         renew: bool = True,
-        mode: LockMode = LockMode.EXCLUSIVE,
+        mode: Mode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
         lock_delay: Duration | None = None,
@@ -237,7 +240,7 @@ class Claimlock:
         holder: str | None = None,
         lease: Duration | None = None,
         renew: bool = True,
-        mode: LockMode = LockMode.EXCLUSIVE,
+        mode: Mode = LockMode.EXCLUSIVE,
         max_holders: int = 0,
         hold_at_least: Duration | None = None,
         lock_delay: Duration | None = None,
@@ -253,7 +256,10 @@ class Claimlock:
             LockHeld: the lock is still held after the wait.
             LeaseLost: the supplied token is spent.
             CallFailed: the call timed out or was rejected.
+            UsageError: the caller is inside Django's ``atomic()``, which would commit after the release.
         """
+        if renew:  # A fixed lock may have no block, and is refused only if it enters one.
+            transaction.refuse_lock()
         lock = LockRequest(
             resource,
             token=token,
@@ -296,6 +302,7 @@ class Claimlock:
         ``holder``, ``lease`` and ``renew``, fill in the fields that it leaves unset. Repeats must have equal options.
         Fixed leases are renewed until this call returns.
         """
+        transaction.refuse_lock()
         locks = group.requests(resources, options)
         return LockGroup(self._core, self._core.run(lambda: group.acquire(self._core, locks, wait)))
 
@@ -324,6 +331,7 @@ class Claimlock:
         deadlock. For repeated signals, use ``once.acquire(False) and stop.set()``, with ``once = threading.Lock()``.
         """
         deferred.check_function(work, allow_async=False)
+        transaction.refuse_lock()
         lock = LockRequest(name, holder=holder, lease=lease, lock_delay=lock_delay, end_on_close=end_on_close)
         return cast("T | None", election.Campaign(self._core, lock, grace, on_error, stop).lead(work))
 
@@ -383,11 +391,10 @@ class Claimlock:
         return self._core.run(lambda: self._core.call("ReleaseLock", message, pb.ReleaseLockResponse, timeout))
 
     def close(self, timeout: Duration | None = None) -> None:
-        """Releases held claims and locks, and closes the connection. A later call reconnects.
+        """Stops all renewals, and closes the connection. A later call reconnects.
 
         Waits up to ``timeout`` seconds for background calls: by default two, or ten if a result is not stored yet.
-        Running work, including a ``with`` block, gets the ``lost`` signal. Until it ends, its lease can only expire.
-        A lock with ``renew=False`` also gets the signal, and is left to expire.
+        Each held claim and lock gets the ``lost`` signal, and is left to expire unless its holder ends it.
         """
         self._core.close(timeout)
 
@@ -407,7 +414,7 @@ class Claim:
     """A held claim, renewed in the background until it is completed or abandoned.
 
     Leaving its ``with`` block abandons it, with effect NONE if the block raised :class:`NoEffect`, otherwise UNKNOWN.
-    Garbage collection abandons it with effect UNKNOWN. After :meth:`complete` has been called, both instead keep trying
+    A dropped handle is left to expire. After :meth:`complete` has been called, both instead keep trying
     to store the result in the background.
     """
 
@@ -468,7 +475,7 @@ class Claim:
         """Derives an idempotency key for a downstream service, such as a payment provider.
 
         It is the same on every attempt: 64 hexadecimal digits derived from the tenant, scope, key and ``name``.
-        It differs between an unset tenant and ``default``, although the claim is the same. Prefer :meth:`reference`.
+        Raises :class:`UsageError` if no tenant is set: ``""`` and ``"default"`` give different keys for one claim.
         """
         return self._claim.downstream_key(name)
 
@@ -594,7 +601,7 @@ class HeldLock:
     """A held lock. Unless it has ``renew=False``, it is renewed in the background until it is released.
 
     Leaving its ``with`` block releases it, or raises :class:`LeaseLost` if it was lost and the block did not raise.
-    Garbage collection releases it in the background, or with ``renew=False`` leaves it to expire.
+    A dropped handle is left to expire, and logs an error unless it has ``renew=False``.
     """
 
     def __init__(self, core: Core, ref: HandleRef[LockCore]) -> None:
@@ -673,7 +680,7 @@ class HeldLock:
         self._lock.leave()
 
     def __enter__(self) -> HeldLock:
-        transaction.warn_about_lock()
+        transaction.refuse_lock(lambda: self._core.run_cleanup(self._lock.cleanup()))
         self._lock.is_running = True
         return self
 
@@ -718,7 +725,7 @@ class LockGroup(group.GroupHandle):
         self._core.run(self._group.release)
 
     def __enter__(self) -> LockGroup:
-        transaction.warn_about_lock()
+        transaction.refuse_lock(lambda: self._core.run_cleanup(self._cleanup()))
         for lock in self._group.locks:
             lock.is_running = True
         return self

@@ -6,6 +6,7 @@ outcome other than success.
 """
 
 import enum
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -43,6 +44,8 @@ __all__ = [
     "UsageError",
     "WrongProcess",
 ]
+
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 class ErrorKind(str, enum.Enum):
@@ -149,7 +152,8 @@ class ClaimlockError(Exception):
     """The suggested retry delay in seconds. ``None`` if it is unknown or retrying does not help."""
 
     def __init__(self, message: str, *, kind: ErrorKind, reason: str = "", retry_after: float | None = None) -> None:
-        super().__init__(message)
+        # Text from other callers or the server, such as a holder's name, must not forge a line in a log.
+        super().__init__(_CONTROL_CHARACTER.sub(lambda found: repr(found[0])[1:-1], message))
         self.kind = kind
         self.reason = reason
         self.retry_after = retry_after
@@ -167,7 +171,7 @@ class BadSettings(ClaimlockError, ValueError):
 
 
 class UsageError(ClaimlockError):
-    """A step, a ``Resumable``, ``reference`` or ``fence`` was misused, or the schema is missing or too old."""
+    """A required option is missing, a call is unsafe where it was made, or the schema is missing or too old."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, kind=ErrorKind.INVALID)

@@ -16,14 +16,16 @@ from typing import Any, cast
 
 from ._core.client import Core
 from ._core.effect import Entry
+from ._core.idempotency import transaction
 from ._core.idempotency.arguments import Call, Function
 from ._core.idempotency.arguments import Text as Text
-from ._core.idempotency.rules import required_policy
+from ._core.idempotency.rules import check_scope, required_policy
 from ._core.util import deferred
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .aio import AsyncClaimlock
 from .client import Claimlock
-from .request import Duration, LeaseOverPolicy, LockMode, LockRequest, Request
+from .errors import UsageError
+from .request import Duration, LeaseOverPolicy, LockMode, LockRequest, Mode, Request
 from .settings import Settings
 
 __all__ = ["default_async_client", "default_client", "idempotent", "locked"]
@@ -31,6 +33,7 @@ __all__ = ["default_async_client", "default_client", "idempotent", "locked"]
 type Client = Claimlock | AsyncClaimlock
 
 ARGUMENTS = "arguments"
+_OMITTED: Any = sentinel("_OMITTED")
 
 _lock = threading.Lock()
 _default: Core | None = None
@@ -72,7 +75,7 @@ def default_async_client() -> AsyncClaimlock:
 def idempotent[**P, R](
     key: Text,
     *,
-    scope: Text = "",
+    scope: Text = _OMITTED,
     operation: Text | None = None,
     fingerprint: Callable[..., object] | str | None = ARGUMENTS,
     lease: Duration | None = None,
@@ -94,10 +97,12 @@ def idempotent[**P, R](
 
     Args:
         key: the idempotency key: a template such as ``"charge-{order_id}"``, or a function of the arguments.
-        scope: the key's namespace, as a template or function.
+        scope: the key's namespace, as a template or function. All callers share their keys if it is omitted or
+            ``""``. A method must set it.
         operation: the operation name, as a template or function. Defaults to the function's module and name.
         fingerprint: a function of the arguments that returns the values to compare when a key is reused. Defaults to
             all arguments except ``self``. With ``None``, only the operation is compared.
+        on_lease_over: required; see :class:`OnLeaseOver`.
         claim_as: the parameter that receives the :class:`Claim` or :class:`AsyncClaim`.
         transactional: whether a rollback of Django's enclosing ``atomic()`` discards the result. By default it does if
             the function may have written to the database.
@@ -107,19 +112,26 @@ def idempotent[**P, R](
 
     Raises:
         TypeError: the function is a generator, or an option names a parameter that it does not have.
+        UsageError: ``on_lease_over`` is missing, or ``scope`` is ``None`` or missing on a method.
     """
     policy = required_policy(on_lease_over)
+    check_scope(scope)
     if not (fingerprint in (None, ARGUMENTS) or callable(fingerprint)):
         raise TypeError(f"fingerprint must be a function of the arguments or None, not {fingerprint!r}")
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         decorated = Function(function, claim_as)
         decorated.check_templates(key, scope, operation)
+        if scope is _OMITTED and decorated.is_method:
+            raise UsageError(
+                f"the method {decorated.name} needs a scope, or one instance could get another's result. Add its "
+                'owner, such as scope="{self.user_id}", or scope="" to share keys and keep the existing ones'
+            )
 
         def requests(call: Call) -> tuple[Request, Request | None]:
             request = Request(
                 call.text("key", key),
-                scope=call.text("scope", scope),
+                scope="" if scope is _OMITTED else call.text("scope", scope),
                 operation=decorated.name if operation is None else call.text("operation", operation),
                 lease=lease,
                 retention=retention,
@@ -163,7 +175,7 @@ def locked[**P, R](
     wait: Duration | None = None,
     lease: Duration | None = None,
     renew: bool = True,
-    mode: LockMode = LockMode.EXCLUSIVE,
+    mode: Mode = LockMode.EXCLUSIVE,
     max_holders: int = 0,
     hold_at_least: Duration | None = None,
     lock_delay: Duration | None = None,
@@ -222,9 +234,11 @@ def locked[**P, R](
         @functools.wraps(function)
         def synchronously(*args: P.args, **kwargs: P.kwargs) -> R:
             call = Call(decorated, args, kwargs)
-            with Entry(synchronously, function) as entry, _sync(client).acquire(request(call), wait=wait) as held:
-                entry.started = True
-                return cast(R, deferred.check_result(call.run(held)))
+            with Entry(synchronously, function) as entry:
+                transaction.refuse_lock()
+                with _sync(client).acquire(request(call), wait=wait) as held:
+                    entry.started = True
+                    return cast(R, deferred.check_result(call.run(held)))
 
         return synchronously
 

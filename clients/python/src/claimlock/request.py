@@ -55,6 +55,17 @@ class LockMode(str, enum.Enum):
     SHARED = "SHARED"
     """Many shared holders, and no exclusive one."""
 
+    @classmethod
+    def _missing_(cls, value: object) -> LockMode:
+        """Accepts the lowercase spellings."""
+        if isinstance(value, str) and value.upper() in cls:
+            return cls(value.upper())
+        raise ValueError(f"unknown lock mode {value!r}; expected 'exclusive' or 'shared'")
+
+
+type Mode = LockMode | Literal["exclusive", "shared", "EXCLUSIVE", "SHARED"]
+"""A :class:`LockMode` member or its name."""
+
 
 @dataclass(frozen=True)
 class Request:
@@ -68,7 +79,7 @@ class Request:
     """1 to 255 printable ASCII characters, as the end client sent it."""
     _: KW_ONLY
     scope: str = ""
-    """The key's namespace, such as a user id. Empty if all callers share their keys."""
+    """The key's namespace, such as a user id. Empty if all callers share their keys. ``None`` is refused."""
     operation: str = ""
     """The operation name, such as ``POST /v1/charges``; at most 255 bytes of UTF-8."""
     json: object = None
@@ -128,15 +139,16 @@ class LockRequest:
     """A human-readable caller name, such as a host or pod. At most 255 bytes. Default ``<hostname> pid <pid>``."""
     lease: Duration | None = None
     """How long the lock stays valid without a renewal. Default 30 s."""
-    mode: LockMode = LockMode.EXCLUSIVE
+    mode: Mode = LockMode.EXCLUSIVE
     max_holders: int = 0
     """With ``SHARED``, the maximum number of holders, as in a semaphore. 0 means no limit."""
     hold_at_least: Duration | None = None
     """The minimum time for which the lock stays held, even if it is released sooner."""
     lock_delay: Duration | None = None
-    """How long the lock stays unavailable after its lease expires without a release."""
+    """How long the lock stays unavailable after its lease expires without a release, so that its holder can stop.
+    Default 5 s, 10 s with ``end_on_close``, and none for a fixed lease. A lock quorum may reduce the default."""
     end_on_close: bool = False
-    """Ends the lease and starts ``lock_delay`` when the connection breaks. Set ``lock_delay`` to five seconds plus the
+    """Ends the lease and starts ``lock_delay`` when the connection breaks. The delay must cover five seconds plus the
     time needed to stop the work, so that a disconnected holder stops before the next one starts."""
     tenant: str = ""
     """Defaults to the client's tenant."""
@@ -144,3 +156,6 @@ class LockRequest:
     """Whether the lease is renewed in the background, every third of its duration. ``False`` makes it a fixed lease,
     which needs ``lease`` and excludes ``end_on_close``. Only ``lock.renew()`` extends that, and only ``release()`` or
     the end of a ``with`` block ends it early: it outlives its handle, its client and its process."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "mode", LockMode(self.mode))

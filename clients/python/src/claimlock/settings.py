@@ -12,14 +12,22 @@ __all__ = ["Settings"]
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
+class _UnsetTenant(str):
+    """An empty tenant that nobody chose."""
+
+
+_UNSET_TENANT = _UnsetTenant()
+
+
 @dataclass(frozen=True)
 class Settings:
     """Connection settings. Files are read when the client is created, and TLS files again for each new connection."""
 
     endpoint: str = "http://127.0.0.1:7420"
     """``http://host:port``, or ``https://`` for TLS. Separate several URLs with commas. ``CLAIMLOCK_ENDPOINT``."""
-    tenant: str = ""
-    """If empty, the credential's tenant or ``default``. ``CLAIMLOCK_TENANT``."""
+    tenant: str = _UNSET_TENANT
+    """If empty, the credential's tenant or ``default``. ``CLAIMLOCK_TENANT``. ``downstream_key`` needs it to be set,
+    even to the empty string."""
     credential: str | None = field(default=None, repr=False)
     """A bearer token. ``CLAIMLOCK_CREDENTIAL``."""
     credential_file: str | None = None
@@ -39,25 +47,27 @@ class Settings:
     """Multiplexes calls over Pipeline streams, for hundreds of concurrent calls. Calls then have no spans."""
     load_shedding: bool = True
     """Limits new claims and locks, and their retries, while the server is overloaded."""
+    insecure: bool = False
+    """Allows a credential or TLS files with an ``http://`` endpoint that is not loopback, such as in a service mesh.
+    ``CLAIMLOCK_INSECURE=true`` allows that too, however the client is created."""
+
+    @property
+    def has_tenant(self) -> bool:
+        """Whether ``tenant`` was set, even to the empty string."""
+        return self.tenant is not None and not isinstance(self.tenant, _UnsetTenant)
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Settings:
-        """Reads the environment. Empty variables are treated as unset.
+        """Reads the environment. Empty variables other than ``CLAIMLOCK_TENANT`` are treated as unset.
 
         Raises:
             BadSettings: a variable has an invalid value.
         """
         environ = os.environ if environ is None else environ
         given: dict[str, object] = {}
-        for name in (
-            "endpoint",
-            "tenant",
-            "credential",
-            "credential_file",
-            "ca_file",
-            "client_cert_file",
-            "client_key_file",
-        ):
+        if "CLAIMLOCK_TENANT" in environ:
+            given["tenant"] = environ["CLAIMLOCK_TENANT"]
+        for name in ("endpoint", "credential", "credential_file", "ca_file", "client_cert_file", "client_key_file"):
             if value := environ.get(f"CLAIMLOCK_{name.upper()}"):
                 given[name] = value
         if timeout := environ.get("CLAIMLOCK_CALL_TIMEOUT"):

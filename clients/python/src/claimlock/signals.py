@@ -4,7 +4,8 @@ from collections.abc import Generator, Iterable
 
 from .errors import Loss, LossReason
 from .request import Duration
-lazy from ._core.handles import HandleRef, LockCore
+lazy from ._core.handles import HandleRef
+lazy from ._core.held_lock import LockCore
 lazy from ._core.lease.loss import LossState
 
 __all__ = ["AsyncLossSignal", "LossSignal"]

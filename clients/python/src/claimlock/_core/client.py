@@ -4,6 +4,7 @@ import asyncio
 import copy
 import os
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any
 
 from google.protobuf.message import Message
@@ -13,10 +14,11 @@ from ..errors import BadSettings, CallFailed, LeaseLost, LockHeld
 from ..request import Duration, LockRequest, Request
 from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
-from . import fixed_lock, runtime
+from . import fixed_lock, runtime, settings_rules
 from .connection import Connection
-from .handles import ClaimCore, HandleRef, LockCore, release_of, rollback_request
-from .idempotency import rules
+from .handles import ClaimCore, HandleRef, rollback_request
+from .held_lock import LockCore, release_of
+from .idempotency import credentials, rules
 from .lease import acquisition
 from .lease.acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
 from .lease.loss import lease_lost
@@ -35,6 +37,8 @@ class Core:
         self._timeout = wire.seconds(settings.call_timeout)
         if self._timeout <= 0:
             raise BadSettings(f"call_timeout must be positive, got {self._timeout} s")
+        settings_rules.check(settings)
+        self._ignored_variables = settings_rules.ignored_variables(settings)
         self._config = ChannelConfig(settings)
         self._connection: Connection | None = None
 
@@ -51,7 +55,7 @@ class Core:
             with running.lock:
                 found = self._connection
                 if found is None or found.pid != running.pid:
-                    found = self._connection = Connection(self._config, running, self._timeout)
+                    found = self._connection = Connection(self._config, running, self._timeout, self._ignored_variables)
         return found
 
     # -- on the caller's thread ----------------------------------------------------------------------------------------
@@ -117,6 +121,7 @@ class Core:
     async def begin(self, request: Request) -> outcome.Attempt[HandleRef[ClaimCore]]:
         """Requests a claim."""
         rules.required_policy(request.on_lease_over)
+        rules.check_scope(request.scope)
         connection = self.connection()
         await connection.transport.pace()
         message = wire.claim_request(request)
@@ -149,9 +154,9 @@ class Core:
             if first is not None and first.fencing_token == granted.fencing_token:
                 first.lease_left.CopyFrom(granted.lease_left)
                 granted = first
-            held = ClaimCore(connection, message, request.end_on_close, granted, sent, is_generated)
+            held = ClaimCore(connection, request, message, granted, sent, self.settings.has_tenant)
             return outcome.Claimed(HandleRef(held))
-        return _refusal(response, which)
+        return _refusal(request, response, which)
 
     async def acquire(
         self, lock: LockRequest, wait: Duration | None, fail_on_outage: bool = False
@@ -166,6 +171,7 @@ class Core:
         connection = self.connection()
         await connection.transport.pace()
         message = wire.lock_request(lock)
+        acquisition.set_default_lock_delay(message, lock)
         message.tenant = lock.tenant or self.settings.tenant
         is_generated = lock.token is None
         message.lock_token = lock.token or acquisition.new_token()
@@ -241,11 +247,12 @@ def _set_wait(message: Any, waiting: WaitBudget) -> None:
         message.wait.CopyFrom(wait)
 
 
-def _refusal(response: pb.ClaimResponse, which: str) -> outcome.Attempt[Any]:
+def _refusal(request: Request, response: pb.ClaimResponse, which: str) -> outcome.Attempt[Any]:
     if which == "in_flight":
         return wire.in_flight(response.in_flight)
     if which == "replay":
-        return wire.replay(response.replay)
+        replay = wire.replay(response.replay)
+        return replace(replay, response=credentials.for_storage(request, replay.response))
     if which == "mismatch":
         return outcome.Mismatch(response.mismatch.operation)
     if which == "uncertain":

@@ -6,10 +6,9 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..errors import CallFailed
-from . import runtime
+from . import runtime, settings_rules
 from .effects import late_writes
 from .lease.keep_alive import KeepAlive
-from .lease.loss import CLOSED
 from .transport import call, trace
 from .transport.pipeline import Pipeline
 from .transport.transport import RENEWALS, ChannelConfig, Transport
@@ -23,7 +22,9 @@ log = logging.getLogger("claimlock")
 class Connection:
     """Use only on the core's loop, except for ``runtime`` and ``pid``."""
 
-    def __init__(self, config: ChannelConfig, running: runtime.Runtime, timeout: float) -> None:
+    def __init__(
+        self, config: ChannelConfig, running: runtime.Runtime, timeout: float, ignored_variables: list[str]
+    ) -> None:
         self.runtime = running
         self.pid = running.pid
         self.timeout = timeout
@@ -32,6 +33,7 @@ class Connection:
         self.is_closed = False
         self.cancel_on_close: set[asyncio.Task[Any]] = set()
         self._config = config
+        self._ignored_variables = ignored_variables
         self._transport: Transport | None = None
         self._sender: call.Sender | None = None
         self._keep_alive: KeepAlive | None = None
@@ -82,6 +84,9 @@ class Connection:
         try:
             with self.runtime.loop.gil:
                 return await call.call(transport, self.sender, name, message, timeout, wait_end, fail_on_outage)
+        except CallFailed as failed:
+            settings_rules.mention_ignored(failed, self._ignored_variables)
+            raise
         finally:
             transport.other_calls -= is_other
 
@@ -108,25 +113,25 @@ class Connection:
         self._final_completions.append(trace.detached(self.in_background, work))
 
     async def close(self, timeout: float | None = None) -> None:
-        """Releases grants without running work, waits up to ``timeout`` seconds, then cancels the remaining tasks."""
+        """Stops all renewals, waits up to ``timeout`` seconds, then cancels the remaining tasks."""
         clock, limit = self.runtime.loop.time, runtime.CLOSE_TIMEOUT if timeout is None else timeout
         deadline = clock() + limit
         self.is_closed = True
-        running = [held for held in self.held if held.is_running]
-        for held in running:
+        grants = list(self.held)
+        running = [held for held in grants if held.is_running]
+        for held in grants:
+            if not held.is_running:
+                held.settle_if_unused()
             held.interrupt()
-        for held in list(self.held):
-            held.release_in_background()
-            held.loss.notify(CLOSED)
         if cancelled := [task for task in self.cancel_on_close if task.cancel()]:
             # Lets candidates start the calls that remove them from the queue.
             await asyncio.wait(cancelled, timeout=limit / 2)
         # Work that stops settles its own grant. Half of the time is kept for the calls that follow.
         while clock() < deadline - limit / 2 and not all(held.is_settled for held in running):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        for held in running:
+        for held in grants:
             if not held.is_running:
-                held.release_in_background()
+                held.settle_if_unused()
         if late_writes.of_client(self):
             self.complete_on_close(late_writes.wait_for(self))
         if self._background:
@@ -141,6 +146,6 @@ class Connection:
             self._keep_alive.close()
         if self._transport is not None:
             self._transport.close()
-        if not all(held.is_settled for held in running):
+        if not all(held.is_settled for held in grants):
             # Work that ends later reconnects to store its result or release its lock.
             self._transport = self._sender = self._keep_alive = None

@@ -15,7 +15,8 @@ from ..outcome import Leader
 from ..request import Duration, LockRequest
 from ..v1 import coordination_pb2 as pb
 from .client import Core, CoroutineFactory
-from .handles import HandleRef, LockCore
+from .handles import HandleRef
+from .held_lock import LockCore
 from .lease.loss import CLOSED
 from .transport import failure, stream, wire
 from .transport.call import log

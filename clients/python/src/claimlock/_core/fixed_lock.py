@@ -9,7 +9,7 @@ from ..errors import CallFailed, LeaseLost, Loss
 from ..request import LockRequest
 from ..v1 import coordination_pb2 as pb
 from .connection import Connection
-from .handles import LockCore
+from .held_lock import LockCore
 from .lease.loss import CLOSED, NOT_RENEWED, lease_lost
 from .transport import failure, wire
 from .util import clock
@@ -63,11 +63,8 @@ class FixedLockCore(LockCore):
             with contextlib.suppress(CallFailed, LeaseLost):
                 await self.renew(None)
 
-    def mark_delivered(self) -> None:
-        super().mark_delivered()
-        # Closing the client has just rolled it back. A throttle would never check its handle for that.
-        if self.is_settled:
-            raise failure.was_closed()
+    def _report_dropped(self) -> None:
+        """A throttle drops its handle on purpose."""
 
     def hand_over(self) -> str:
         self.check()
@@ -93,13 +90,6 @@ class FixedLockCore(LockCore):
             elif clock.monotonic() >= self._until:
                 raise lease_lost(self.what, NOT_RENEWED)
         return await super().release()
-
-    def release_in_background(self, was_delivered: bool = True) -> None:
-        # Closing the client passes True for every grant.
-        if self._is_delivered:
-            self._detach()
-        else:
-            super().release_in_background(was_delivered=False)
 
 
 async def adopt(connection: Connection, ticket: str, default_tenant: str) -> FixedLockCore:

@@ -9,7 +9,8 @@ from ..errors import LeaseLost, Loss
 from ..request import Duration, LockRequest
 from . import fixed_lock
 from .client import Core, CoroutineFactory
-from .handles import HandleRef, LockCore
+from .handles import HandleRef
+from .held_lock import LockCore
 from .lease.cancel_on_loss import CancelOnLoss
 from .lease.loss import CLOSED, LossState
 from .transport import trace, wire
@@ -35,6 +36,8 @@ def requests(resources: Resources, options: dict[str, Any]) -> list[list[LockReq
         filled = {name: getattr(lock, name, None) or value for name, value in options.items()}
         # Unlike the other fields, renew is true when it is unset.
         filled["renew"] = lock.renew and options.get("renew", True)
+        if lock.lock_delay is not None:
+            filled["lock_delay"] = lock.lock_delay  # 0 turns the default off.
         lock = replace(lock, **filled)
         if lock.token is not None or lock.hold_at_least:
             raise ValueError(f"lock_all does not support token or hold_at_least, set for {lock.resource!r}")
@@ -98,7 +101,7 @@ async def _for_all(calls: Iterable[Awaitable[object]]) -> None:
 
 
 class GroupCore(LossState):
-    """The first loss among the locks. It keeps no ``HandleRef``, so dropping the public handle releases them."""
+    """The first loss among the locks. It keeps no ``HandleRef``, so dropping the public handle ends renewal."""
 
     def __init__(self, refs: list[HandleRef[LockCore]]) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Held claims and locks. Methods run on the core's loop unless marked thread-safe."""
+"""Held claims, and what they share with held locks. Methods run on the core's loop unless marked thread-safe."""
 
 import asyncio
 import contextlib
@@ -10,17 +10,16 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, LossReason, UsageError, WrongProcess
-from ..request import Duration, Effect, Response
+from ..request import Duration, Effect, Request, Response
 from ..v1 import coordination_pb2 as pb
 from .effect import Work
 from .effects.step_log import StepLog, Use
-from .idempotency import completion_retry
+from .idempotency import completion_retry, credentials
 from .lease import loss_span
 from .lease.keep_alive import Lease, StreamRenewal
 from .lease.lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
 from .lease.loss import CLOSED, LossState, lease_lost
 from .transport import failure, trace, wire
-from .util import clock
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -31,11 +30,12 @@ log = logging.getLogger("claimlock")
 
 # The server's default, in seconds.
 _DEFAULT_RETENTION = 86_400.0
-_SETTLED = Loss(LossReason.RELEASED, "its holder has already completed, released or left it")
+SETTLED = Loss(LossReason.RELEASED, "its holder has already completed, released or left it")
+_DROPPED = Loss(LossReason.NOT_RENEWED, "its handle was dropped")
 
 
 class HandleRef[H: Held]:
-    """The application's reference to a claim or lock. Garbage-collecting it calls ``release_in_background``."""
+    """The application's reference to a claim or lock. Garbage-collecting it calls ``dropped``."""
 
     def __init__(self, held: H) -> None:
         self.held = held
@@ -67,7 +67,7 @@ class Held:
         self.loss.valid_until(until)
         self.is_settled = False
         self.is_running = False
-        """Whether work is known to be running under the grant, so that closing the client must not release it."""
+        """Whether work is known to be running under the grant, so that closing the client waits for it to stop."""
         self._is_delivered = False
         self._lease: Lease | None = None
         self._lease_duration = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
@@ -84,6 +84,9 @@ class Held:
     def mark_delivered(self) -> None:
         """Records that the grant reached the caller, so its work may have started. Thread-safe."""
         self._is_delivered = True
+        # Closing the client has just rolled it back.
+        if self.is_settled:
+            raise failure.was_closed()
 
     def _schedule(self, message: Any, until: float, delay: float | None) -> asyncio.TimerHandle:
         """Most grants end before their first renewal, so until then there is only a timer."""
@@ -139,17 +142,37 @@ class Held:
 
     def interrupt(self) -> None:
         """Signals running work to stop, and lets the lease expire unless the work ends first."""
+        if not self.is_running and self._lease is not None and self._lease.end_on_close is not None:
+            self._lease = None  # It stays on the stream, and ends with it.
         self._detach()
         self.loss.notify(self.loss.loss or CLOSED)
 
-    def release_in_background(self, was_delivered: bool = True) -> None:
-        """Releases or abandons the grant without waiting. A claim with a result is completed instead."""
+    def settle_if_unused(self) -> None:
+        """Rolls back an undelivered grant without waiting. Work may be running under any other."""
+        if not self.is_settled and not self._is_delivered:
+            self._stop_renewing()
+            # A concurrent mark_delivered has either set this by now, or will see that the grant is settled.
+            if not self._is_delivered:
+                self._roll_back()
+
+    def _roll_back(self) -> None:
         raise NotImplementedError
 
     def dropped(self) -> None:
         """Called when the last reference is dropped. Thread-safe and fork-safe."""
         if not self.is_settled and self.is_owner_process():
-            self._connection.runtime.post(lambda: self.release_in_background(self._is_delivered))
+            self._connection.runtime.post(self._on_dropped)
+
+    def _on_dropped(self) -> None:
+        self.settle_if_unused()
+        if not self.is_settled:
+            self._stop_renewing()
+            if self.loss.loss is None:
+                self._report_dropped()
+
+    def _report_dropped(self) -> None:
+        log.error("%s is left to expire, because its handle was dropped: use it in a `with` block", self.what)
+        self.loss.notify(_DROPPED)
 
     def leave(self) -> None:
         """Stops renewing without releasing. Thread-safe."""
@@ -177,7 +200,7 @@ class Held:
 
     def lease_error(self) -> LeaseLost | None:
         """The error to raise if the lease may have expired, or the grant is lost or settled. Thread-safe."""
-        return lease_lost(self.what, self.loss.loss or _SETTLED) if self.is_settled else self.loss.error(self.what)
+        return lease_lost(self.what, self.loss.loss or SETTLED) if self.is_settled else self.loss.error(self.what)
 
     def _lost(self, lost: pb.Lost, span: SpanContext | None) -> LeaseLost:
         loss = wire.loss(lost)
@@ -193,11 +216,11 @@ class ClaimCore(Held):
     def __init__(
         self,
         connection: Connection,
+        request: Request,
         message: pb.ClaimRequest,
-        end_on_close: bool,
         granted: pb.Claimed,
         sent: float,
-        is_generated: bool,
+        client_has_tenant: bool,
     ) -> None:
         self.what = f"the claim of {message.key!r}"
         self.key = message.key
@@ -212,7 +235,8 @@ class ClaimCore(Held):
         self.awaits_commit = False
         """Whether the end of a database transaction settles the claim, instead of the end of its block."""
         self._message = message
-        self._is_token_generated = is_generated
+        self._request = request
+        self._has_tenant = client_has_tenant or bool(request.tenant)
         self._receipt = granted.receipt
         self._identity = granted.identity
         self._request_digest = granted.request_digest
@@ -231,7 +255,8 @@ class ClaimCore(Held):
             "key": message.key,
             "claim_token": granted.claim_token,
         }
-        super().__init__(connection, message, sent + wire.from_wire(granted.lease_left), 0.0 if end_on_close else None)
+        until = sent + wire.from_wire(granted.lease_left)
+        super().__init__(connection, message, until, 0.0 if request.end_on_close else None)
 
     def _lease_ref(self) -> pb.LeaseRef:
         claim = pb.ClaimRef(scope=self._message.scope, key=self.key, claim_token=self.token)
@@ -275,6 +300,7 @@ class ClaimCore(Held):
     def mark_done(self) -> None:
         """Records that the work is done, so that cleanup completes the claim. Thread-safe."""
         if self._result is None:
+            self.steps.end_work()
             self._result = self._completion()
         self.is_running = False
 
@@ -299,8 +325,8 @@ class ClaimCore(Held):
     ) -> None:
         self.mark_done()
         message = self._completion()
-        if response is not None:
-            message.response.CopyFrom(wire.stored_response(response))
+        if (stored := credentials.for_storage(self._request, response)) is not None:
+            message.response.CopyFrom(wire.stored_response(stored))
         if retention is not None:
             message.retention.CopyFrom(wire.to_wire(retention))
         if response_retention is not None:
@@ -387,20 +413,23 @@ class ClaimCore(Held):
         if outcome is None:
             raise failure.unknown_outcome("Abandon")
 
-    def release_in_background(self, was_delivered: bool = True) -> None:
-        if self.is_settled:
-            return
-        self._stop_renewing()
-        if self._result is not None:
+    def abandon_in_background(self, reason: str) -> None:
+        """Abandons the claim with effect UNKNOWN, unless it is settled or its work is done."""
+        if not self.is_settled and self._result is None:
+            self._stop_renewing()
+            self._connection.call_in_background("Abandon", self._abandonment(Effect.UNKNOWN, reason, False))
+
+    def settle_if_unused(self) -> None:
+        """Also stores the result of work that is done."""
+        if self._result is None:
+            super().settle_if_unused()
+        elif not self.is_settled:
+            self._stop_renewing()
             self._connection.complete_on_close(completion_retry.store_on_close(self))
-            return
-        if was_delivered:
-            message = self._abandonment(Effect.UNKNOWN, "holder stopped before completing the work", False)
-        elif self._is_token_generated:
-            message = rollback_request(self._message)
-        else:
-            return
-        self._connection.call_in_background("Abandon", message)
+
+    def _roll_back(self) -> None:
+        if self._request.token is None:
+            self._connection.call_in_background("Abandon", rollback_request(self._message))
 
     def dropped(self) -> None:
         if self._result is None:
@@ -431,6 +460,11 @@ class ClaimCore(Held):
 
     def downstream_key(self, name: str) -> str:
         """Thread-safe."""
+        if not self._has_tenant:
+            raise UsageError(
+                'downstream_key depends on the tenant setting, which is unset. Add tenant="" to the client, or set '
+                'CLAIMLOCK_TENANT="", to keep the keys that it has derived so far'
+            )
         self.steps.may_have_acted = True
         parts = "claimlock-downstream-1", self._names["tenant"], self._names["scope"], self._names["key"], name
         return _digest(*(part.encode() for part in parts))
@@ -464,7 +498,7 @@ class ClaimCore(Held):
     def lease_error(self) -> LeaseLost | None:
         # A result that is being stored must not be followed by another effect.
         is_done = self._result is not None or self.loss.is_completed
-        return lease_lost(self.what, _SETTLED) if is_done else super().lease_error()
+        return lease_lost(self.what, SETTLED) if is_done else super().lease_error()
 
 
 def step_reference(identity: bytes, name: str) -> str:
@@ -485,148 +519,6 @@ def rollback_request(claim: pb.ClaimRequest) -> pb.AbandonRequest:
         effect=pb.ABANDON_EFFECT_NONE,
         keep_checkpoint=True,
         reason="caller cancelled before the grant was delivered",
-    )
-
-
-class LockCore(Held):
-    """A held lock."""
-
-    _on_expiry = OnExpiry.STOP
-    is_fixed = False
-    _is_released = False
-    """Whether the holder has released the lock or handed it over."""
-
-    def __init__(
-        self,
-        connection: Connection,
-        message: pb.AcquireLockRequest,
-        end_on_close: bool,
-        granted: pb.LockAcquired,
-        sent: float,
-        is_generated: bool,
-    ) -> None:
-        self.what = f"the lock on {message.resource!r}"
-        self.resource = message.resource
-        self.token = granted.lock_token
-        self._tenant = granted.tenant
-        self.fencing_token = granted.fencing_token
-        self._message = message
-        self._is_token_generated = is_generated
-        # The lease starts after the time spent in the queue.
-        until = sent + wire.from_wire(granted.waited) + wire.from_wire(granted.lease_left)
-        super().__init__(connection, message, until, wire.from_wire(message.lock_delay) if end_on_close else None)
-
-    def _lease_ref(self) -> pb.LeaseRef:
-        lock = pb.LockRef(resource=self.resource, lock_token=self._message.lock_token)
-        return pb.LeaseRef(tenant=self._message.tenant, lock=lock)
-
-    def lease_error(self) -> LeaseLost | None:
-        return lease_lost(self.what, _SETTLED) if self._is_released else super().lease_error()
-
-    def raise_unless_held(self) -> None:
-        """Thread-safe."""
-        if error := self.lease_error():
-            raise error
-
-    def hand_over(self) -> str:
-        """Ends this handle's ownership, and returns the ticket. Thread-safe."""
-        raise ValueError(f"hand_over needs renew=False, but {self.what} is renewed in the background")
-
-    async def renew(self, lease: Duration | None) -> float:
-        self.check()
-        self.raise_unless_held()
-        sent = clock.monotonic()
-        call = await self.loss.race(self._renew_by_call(sent + self._connection.timeout, lease))
-        # A late response must not revive the lock.
-        self.raise_unless_held()
-        renewal = call.result()
-        if isinstance(renewal, Loss):
-            self._detach()
-            self.loss.notify(renewal)
-            raise lease_lost(self.what, renewal)
-        self._extend(sent + renewal.lease_left)
-        return max(sent + renewal.lease_left - clock.monotonic(), 0.0)
-
-    def _extend(self, until: float) -> None:
-        """Does nothing, because background renewal tracks its own expiry, which is never too late."""
-
-    async def _renew_by_call(self, deadline: float, lease: Duration | None = None) -> Renewal:
-        message = pb.RenewLockRequest(
-            tenant=self._message.tenant, resource=self.resource, lock_token=self._message.lock_token
-        )
-        if lease is not None:
-            message.lease.CopyFrom(wire.to_wire(lease))
-        elif self._message.HasField("lease"):
-            message.lease.CopyFrom(self._message.lease)
-        response: pb.RenewLockResponse = await self._connection.call("RenewLock", message, deadline=deadline)
-        outcome = response.WhichOneof("outcome")
-        if outcome == "renewed":
-            return Renewed(wire.from_wire(response.renewed.lease_left))
-        if outcome == "lost":
-            return wire.loss(response.lost)
-        raise failure.unknown_outcome("RenewLock")
-
-    def fence_fields(self) -> dict[str, object]:
-        """Describes the holder to the SQL functions. Thread-safe."""
-        self.check()
-        if self._message.mode == pb.LOCK_MODE_SHARED:
-            raise UsageError(f"fence needs an EXCLUSIVE lock, but {self.what} is SHARED")
-        if not self._tenant:
-            raise UsageError("the server sent no tenant for this lock")
-        return {
-            "tenant": self._tenant,
-            "resource": self.resource,
-            "token": self.fencing_token,
-            "lease_ms": wire.milliseconds(self._lease_duration),
-        }
-
-    async def release(self) -> float:
-        self.check()
-        message, was_held = release_of(self._message), self.loss.loss is None
-        span = self._take_span()
-        try:
-            response: pb.ReleaseLockResponse = await self._connection.call("ReleaseLock", message)
-        except asyncio.CancelledError:
-            self._connection.call_in_background("ReleaseLock", message)
-            raise
-        finally:
-            self._stop_renewing()
-        outcome = response.WhichOneof("outcome")
-        if outcome == "lost":
-            raise self._lost(response.lost, span)
-        if outcome is None:
-            raise failure.unknown_outcome("ReleaseLock")
-        self._is_released |= was_held
-        return wire.from_wire(response.released.free_in)
-
-    def release_in_background(self, was_delivered: bool = True) -> None:
-        if self.is_settled:
-            return
-        self._stop_renewing()
-        # Releasing a lost lock would skip its lock delay, which protects work that is still running.
-        if (was_delivered or self._is_token_generated) and self.loss.loss is None:
-            self._connection.call_in_background("ReleaseLock", release_of(self._message))
-
-    def cleanup(self) -> Callable[[], Coroutine[Any, Any, None]] | None:
-        """Returns the cleanup for the end of a ``with`` block, if any. Thread-safe and fork-safe.
-
-        The cleanup raises ``LeaseLost`` if the lock was lost.
-        """
-        if self.is_settled or not self.is_owner_process():
-            return None
-        return self._end
-
-    async def _end(self) -> None:
-        error = self.loss.error(self.what)
-        if error is not None and error.loss is not CLOSED:
-            self._stop_renewing()
-            raise error
-        await self.release()
-
-
-def release_of(acquisition: pb.AcquireLockRequest) -> pb.ReleaseLockRequest:
-    return pb.ReleaseLockRequest(
-        tenant=acquisition.tenant, resource=acquisition.resource, lock_token=acquisition.lock_token
     )
 
 

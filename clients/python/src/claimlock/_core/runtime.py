@@ -175,7 +175,7 @@ def _after_fork_in_child() -> None:
 
 
 def at_exit() -> None:
-    """Releases this process's claims and locks, with a bounded wait."""
+    """Closes this process's clients, with a bounded wait."""
     running = _current
     if running is None or running.pid != os.getpid() or not running.thread.is_alive():
         return

@@ -1,13 +1,12 @@
 """Converts the result of an application's ``scope`` function into a claim scope."""
 
 import hashlib
-import re
 from uuid import UUID
+
+from .._core.idempotency.rules import STRINGIFIED_NULLS, STRINGIFIED_OBJECT
 
 _HASHED = "utf8-sha256:"
 _MAX_LENGTH = 255
-_NULLS = frozenset({"None", "null", "undefined", "NaN", "<nil>", "AnonymousUser"})
-_OBJECT = re.compile(r"\[object [^\[\]]+\]|<.{1,255} at 0x[0-9a-fA-F]+>")
 
 
 class InvalidScope(TypeError):
@@ -29,9 +28,9 @@ def normalize_scope(value: object, *, any_length: bool = False) -> str:
         value = str(value)
     if not isinstance(value, str):
         raise InvalidScope("None" if value is None else f"a value of type {type(value).__name__}")
-    if not value.strip() or value in _NULLS:
+    if not value.strip() or value in STRINGIFIED_NULLS:
         raise InvalidScope(f"the text {value!r}")
-    if _OBJECT.search(value):
+    if STRINGIFIED_OBJECT.search(value):
         raise InvalidScope("a stringified object")
     if value.startswith(_HASHED) or not (value.isascii() and value.isprintable()):
         return _HASHED + hashlib.sha256(value.encode(errors="surrogatepass")).hexdigest()

@@ -35,8 +35,8 @@ def claimlock_service() -> Iterator[Service]:
 
 @pytest.fixture
 def claimlock_client(claimlock_service: Service) -> Iterator[Claimlock]:
-    """A client for ``claimlock_service``."""
-    with Claimlock(claimlock_service.endpoint) as client:
+    """A client for ``claimlock_service``. Its tenant is ``CLAIMLOCK_TENANT``, or set to the empty string."""
+    with Claimlock(claimlock_service.endpoint, tenant=os.environ.get("CLAIMLOCK_TENANT", "")) as client:
         yield client
 
 

@@ -53,8 +53,10 @@ def find_binary(binary: str | os.PathLike[str] | None = None) -> str:
 def _packaged_binary() -> str | None:
     """The script directory is not on the ``PATH`` unless the virtual environment is activated."""
     for package in metadata.distributions(name="claimlock-server"):
-        for file in package.files or []:
-            if file.name == "claimlock" and (found := shutil.which(os.path.realpath(file.locate()))):
+        # pip --target puts scripts in bin/ of the target, but records the path that they had in a temporary directory.
+        recorded = [file.locate() for file in package.files or [] if file.name == "claimlock"]
+        for path in (package.locate_file("bin/claimlock"), *recorded):
+            if found := shutil.which(os.path.realpath(str(path))):
                 return found
     return None
 

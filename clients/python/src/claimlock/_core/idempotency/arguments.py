@@ -31,8 +31,11 @@ class Function:
         self.handle_as = handle_as
         named = function if hasattr(function, "__qualname__") else deferred.target(function)
         self.name = f"{named.__module__}.{named.__qualname__}"
+        owner = named.__qualname__.rpartition(".")[0]
         self.full_signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
         parameters = self.full_signature.parameters.values()
+        # A qualified name has "<locals>" before a nested function, and a class before a method.
+        self.is_method = (bool(owner) and not owner.endswith(">")) or "self" in self.full_signature.parameters
         if handle_as is not None and not any(p.name == handle_as or p.kind is p.VAR_KEYWORD for p in parameters):
             raise TypeError(f"{self.name} has no argument {handle_as!r}")
         self.signature = self.full_signature.replace(parameters=[p for p in parameters if p.name != handle_as])
@@ -137,7 +140,9 @@ class Call:
         if role != "resource" and fields and all(field is None or field == "None" for field in fields):
             raise TypeError(f"the {role} template {text!r} of {self.function.name} was filled with None")
         if role == "scope" and value == "":
-            return ""  # The scope that all callers share.
+            raise TypeError(
+                f'the scope of {self.function.name} is empty: use an id, or scope="" if all callers share their keys'
+            )
         any_length = role == "resource"  # A long lock name is hashed when it is sent.
         if isinstance(value, str) and value.isascii() and (not value or (len(value) > 255 and not any_length)):
             return value  # The server rejects it, and callers catch that as Invalid.

@@ -11,6 +11,7 @@ from ...request import Effect, Request, Response
 from ..client import Core
 from ..handles import ClaimCore, HandleRef
 from ..lease.loss import lease_lost
+from . import credentials
 
 
 async def begin(
@@ -45,8 +46,8 @@ class Result[T]:
         elif prefer_json and (body := fingerprint.plain_json(stored)):
             self.response = Response(0, (results.JSON_HEADER,), body)
         else:
-            self.response = results.encode(stored)
-        # The first caller gets what a replay will return.
+            self.response = results.encode(credentials.remove(stored))
+        # Apart from credentials, the first caller gets what a replay will return.
         is_unchanged = store_as is not None or isinstance(stored, Response) or results.has_types(self.response)
         self._value: Any = value if is_unchanged else results.decode(self.response)
 
@@ -60,7 +61,7 @@ def replayed[T](attempt: outcome.Attempt[Any], request: Request, restore: Callab
     if isinstance(attempt, outcome.Replay):
         if attempt.response is None:
             raise ResponseGone(f"{key!r} is completed, but has no stored result: look it up in your own data")
-        stored = results.decode(attempt.response)
+        stored = credentials.remove(results.decode(attempt.response))
         return outcome.Done(restore(stored) if restore else stored, replayed=True, response=attempt.response)
     if isinstance(attempt, outcome.InFlight):
         by = f" by {attempt.holder}" if attempt.holder else ""

@@ -1,4 +1,4 @@
-"""Stores a result only after the Django transactions around its work have committed."""
+"""Stores a result only after the Django transactions around its work have committed, and keeps locks out of them."""
 
 import logging
 import threading
@@ -8,32 +8,35 @@ from functools import cache, partial
 from sys import modules
 from typing import TYPE_CHECKING, Any
 
+from ...errors import UsageError
 from ...request import Request, Response
 from ..client import Core
+from ..effect import Work
 from . import write_marker
 
 if TYPE_CHECKING:
     from ...client import Claim
 
 _pending: weakref.WeakValueDictionary[object, Uncommitted] = weakref.WeakValueDictionary()
-_has_warned = False
+
+
+def _in_atomic() -> list[Any]:
+    connections = getattr(modules.get("django.db"), "connections", None)
+    if connections is None or modules["django"].VERSION < (4, 1) or not modules["django.conf"].settings.configured:
+        return []
+    return [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
 
 
 def open_transactions() -> list[Any]:
     """This thread's connections that are inside ``atomic()``, except under ``TestCase``, which never commits."""
-    connections = getattr(modules.get("django.db"), "connections", None)
-    if connections is None or modules["django"].VERSION < (4, 1) or not modules["django.conf"].settings.configured:
-        return []
     return [
         each
-        for each in connections.all(initialized_only=True)
-        if each.in_atomic_block
-        and each.commit_on_exit
-        and not any(block._from_testcase for block in each.atomic_blocks)
+        for each in _in_atomic()
+        if each.commit_on_exit and not any(block._from_testcase for block in each.atomic_blocks)
     ]
 
 
-def watch(transactional: bool | None) -> Callable[[], list[Any]]:
+def watch(transactional: bool | None, work: Work) -> Callable[[], list[Any]]:
     """Returns a function that lists the open transactions whose rollback may undo something done since now."""
     if transactional is not None:
         return open_transactions if transactional else list
@@ -49,7 +52,14 @@ def watch(transactional: bool | None) -> Callable[[], list[Any]]:
             each.ops.compiler = cache(partial(_compiler, each.ops.compiler))
             if each.vendor not in write_marker.VENDORS:
                 each.__class__ = _counting_driver_access(each.__class__)
-        before[each] = each._claimlock_uses, write_marker.read(each)
+        try:
+            before[each] = each._claimlock_uses, write_marker.read(each)
+        except each.Database.Error as error:
+            work.never_started = True
+            raise UsageError(
+                f"cannot check the transaction for writes ({error}): add transactional=True if the work writes to "
+                "the database, otherwise transactional=False"
+            ) from error
     return lambda: [each for each in open_transactions() if each not in before or _was_used(each, *before[each])]
 
 
@@ -100,12 +110,18 @@ def _compiler(find: Callable[[str], Any], compiler_name: str) -> Any:
     return type(compiler_name, (base,), {"execute_sql": execute_sql})
 
 
-def warn_about_lock() -> None:
-    """Holding the lock until the commit instead would deadlock a transaction that takes it twice."""
-    global _has_warned
-    if not _has_warned and open_transactions():
-        _has_warned = True
-        logging.getLogger("claimlock").warning("a lock inside atomic() is released before the commit: lock outside it")
+def refuse_lock(release: Callable[[], object] = lambda: None) -> None:
+    """Inside any ``atomic()`` but ``TestCase``'s own, calls ``release`` and raises ``UsageError``.
+
+    Holding the lock until the commit instead would deadlock a transaction that takes it twice.
+    """
+    if any(not block._from_testcase for each in _in_atomic() for block in each.atomic_blocks):
+        release()
+        raise UsageError(
+            "a lock inside atomic() would be released before the commit, so its next holder could read stale rows. "
+            "Write `with client.lock(...), transaction.atomic():`, or @locked above @transaction.atomic. "
+            "With ATOMIC_REQUESTS, add @transaction.non_atomic_requests to the view"
+        )
 
 
 def find(core: Core, request: Request) -> Uncommitted | None:
@@ -171,6 +187,8 @@ class Uncommitted:
             "for a function whose effect is outside the database, set transactional=False",
             self._claim._claim.what,
         )
-        # The garbage collector must not block another thread. Dropping the handle abandons the claim too.
         if threading.get_ident() == thread:
             self._claim.__exit__(None, None, None)
+        elif (claim := self._claim._claim).is_owner_process():
+            # The garbage collector must not block another thread.
+            claim.connection.runtime.post(lambda: claim.abandon_in_background("its transaction was rolled back"))

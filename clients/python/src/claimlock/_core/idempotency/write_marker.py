@@ -23,18 +23,18 @@ def read(connection: Any) -> object:
     """A value that changes when the Django connection's transaction writes, or None if that is unknown."""
     if connection.vendor not in VENDORS:
         return None
-    try:
-        if connection.vendor == "postgresql" and connection.connection is not None:
-            return _written_tables(connection.connection)
-        # SQLite's counter.
-        return getattr(connection.connection, "total_changes", None)
-    except connection.Database.Error as error:
-        logging.getLogger("claimlock").warning("cannot check the transaction for writes; set transactional: %s", error)
-        return None
+    if connection.vendor == "postgresql" and connection.connection is not None:
+        return _written_tables(connection.connection)
+    # SQLite's counter.
+    return getattr(connection.connection, "total_changes", None)
 
 
 def has_changed(connection: Any, before: object) -> bool:
-    return before is not None and read(connection) not in (None, before)
+    try:
+        return before is not None and read(connection) not in (None, before)
+    except connection.Database.Error as error:
+        logging.getLogger("claimlock").warning("cannot check the transaction for writes; set transactional: %s", error)
+        return False
 
 
 def _written_tables(driver: Any) -> object:

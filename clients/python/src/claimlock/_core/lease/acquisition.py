@@ -5,7 +5,7 @@ import uuid
 
 from google.protobuf import duration_pb2
 
-from ...request import Duration
+from ...request import Duration, LockRequest
 from ...v1 import coordination_pb2 as pb
 from ..transport.wire import FOREVER, from_wire, seconds, to_wire
 
@@ -15,11 +15,20 @@ MAX_CLAIM_WAIT = 60.0
 MAX_LOCK_WAIT = 3600.0
 # Minimum delay between calls. With less time left, the wait ends.
 _MIN_DELAY = 0.01
+# Seconds for a holder that was cut off to stop. Detecting a broken connection takes up to five more.
+_LOCK_DELAY = 5.0
+_LOCK_DELAY_ON_CLOSE = 10.0
 
 
 def new_token() -> str:
     """Returns a random token."""
     return str(uuid.uuid4())
+
+
+def set_default_lock_delay(message: pb.AcquireLockRequest, lock: LockRequest) -> None:
+    """The server may reduce this delay or not know it, so the client's own timers must not count on it."""
+    if lock.renew and lock.lock_delay is None:
+        message.default_lock_delay.CopyFrom(to_wire(_LOCK_DELAY_ON_CLOSE if lock.end_on_close else _LOCK_DELAY))
 
 
 def is_stale(since: float, granted: pb.Claimed | pb.LockAcquired) -> bool:

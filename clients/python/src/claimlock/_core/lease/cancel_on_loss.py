@@ -2,9 +2,12 @@
 
 import asyncio
 import contextlib
+import sys
+from types import FrameType
 from typing import Any
 
 from ...errors import Loss
+from . import generator_block
 from .loss import LossState
 
 
@@ -15,13 +18,15 @@ class CancelOnLoss:
         self._state = state
         self._task: asyncio.Task[Any] | None = None
         self._cancelling = 0
-        self._was_cancelled = False
+        self._generator: FrameType | None = None
+        self._was_cancelled = self._cancels_on_resume = False
 
     def start(self) -> None:
         self._task = asyncio.current_task()
         self._loop = asyncio.get_running_loop()
         self._cancelling = self._task.cancelling() if self._task else 0
-        self._was_cancelled = False
+        self._generator = generator_block.enclosing(sys._getframe(1))
+        self._was_cancelled = self._cancels_on_resume = False
         self._state.on_loss(self._on_loss)
 
     def _on_loss(self, _: Loss) -> None:
@@ -30,7 +35,12 @@ class CancelOnLoss:
             self._loop.call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
-        if self._task is not None:
+        if self._task is None:
+            return
+        # A generator can outlive the task that entered its block.
+        if self._generator is not None and (generator_block.is_at_yield(self._generator) or self._task.done()):
+            self._cancels_on_resume = generator_block.cancel_on_resume(self._generator)
+        if not self._cancels_on_resume:
             self._was_cancelled = True
             self._task.cancel()
 
@@ -38,6 +48,9 @@ class CancelOnLoss:
         """Returns whether the lease loss was the only reason that the block was cancelled."""
         task, self._task = self._task, None
         self._state.remove_callback(self._on_loss)
+        generator, self._generator = self._generator, None
+        if generator is not None and self._cancels_on_resume:
+            return generator_block.forget(generator) and isinstance(error, asyncio.CancelledError)
         if task is None or not self._was_cancelled:
             return False
         cancelled_externally = task.uncancel() > self._cancelling
