@@ -11,7 +11,7 @@ mod unusual_servers;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::service::{Service, patient};
 use crate::support::{BOUND, Backend, Fixture};
-use claimlock_client::{Acquisition, Attempt, Claim, Client, HeldLock, Lock, Request};
+use claimlock_client::{Acquisition, Attempt, Claim, Client, HeldLock, Lock, Policy, Request};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -57,6 +57,10 @@ impl Proxied {
 
 fn connect(address: SocketAddr) -> Client {
     Client::connect_lazily(format!("http://{address}")).unwrap()
+}
+
+fn take_over(key: impl Into<String>) -> Request {
+    Request::new(key).on_lease_over(Policy::TakeOver)
 }
 
 async fn acquire(client: &Client, lock: &Lock) -> HeldLock {

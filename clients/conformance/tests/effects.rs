@@ -44,7 +44,7 @@ impl Fixture {
         );
         let server = TestServer::start_binary(sibling_binary("claimlock").unwrap()).unwrap();
         let mut f = Self {
-            client: Client::connect_lazily(server.endpoint()).unwrap(),
+            client: server.client().unwrap(),
             url: String::new(),
             postgres: Command::new(script)
                 .env("CLAIMLOCK_BIN", sibling_binary("claimlock").unwrap())
@@ -76,6 +76,10 @@ impl Drop for Fixture {
         // This closes the script's input first.
         let _ = self.postgres.wait();
     }
+}
+
+fn take_over(key: impl Into<String>) -> Request {
+    Request::new(key).on_lease_over(Policy::TakeOver)
 }
 
 async fn connect(url: &str) -> Database {
@@ -113,7 +117,7 @@ fn require_send<F: Send>(future: F) -> F {
 #[tokio::test]
 async fn misuse_is_refused() {
     let (f, mut db) = Fixture::start().await;
-    let claim = f.claim(&Request::new("key")).await;
+    let claim = f.claim(&take_over("key")).await;
     for case in [
         "autocommit once",
         "autocommit fence",
@@ -158,7 +162,7 @@ async fn misuse_is_refused() {
 #[tokio::test]
 async fn retried_step_is_resolved() {
     let (f, mut db) = Fixture::start().await;
-    let mut claim = f.claim(&Request::new("key")).await;
+    let mut claim = f.claim(&take_over("key")).await;
     let tx = db
         .build_transaction()
         .read_only(true)
@@ -194,7 +198,7 @@ async fn idempotent_recovers_caught_call() {
     };
     let scenario = async {
         for expected in [pending, done] {
-            let request = Request::new("key");
+            let request = take_over("key");
             let outcome = f.client.idempotent(&request, async |claim| {
                 let Ok(charge) = claim.call_once(&db, "charge", time_out, find).await else {
                     return Ok::<_, WorkError<()>>(Response::new(402, "declined"));

@@ -1,7 +1,7 @@
 //! The server that the suites start.
 
 use claimlock_client::testing::TestServer;
-use claimlock_client::{Attempt, Client, Request};
+use claimlock_client::{Attempt, Client, Policy, Request};
 use claimlock_conformance::options::sibling_binary;
 use claimlock_conformance::server::Server;
 use tokio::net::{TcpSocket, TcpStream};
@@ -15,6 +15,10 @@ async fn start() -> Server {
 
 fn client(server: &Server) -> Client {
     Client::connect_lazily(format!("http://{}", server.grpc())).expect("an endpoint")
+}
+
+fn request() -> Request {
+    Request::new("key").on_lease_over(Policy::TakeOver)
 }
 
 #[tokio::test]
@@ -33,13 +37,13 @@ async fn killed_server_keeps_ports_reserved() {
 async fn restart_keeps_ports_and_data() {
     let mut server = start().await;
     let ports = (server.grpc(), server.http());
-    let claimed = client(&server).begin(&Request::new("key")).await;
+    let claimed = client(&server).begin(&request()).await;
     let claimed = claimed.unwrap();
     server.kill().await.unwrap();
     assert!(server.kill().await.is_err(), "it is still running");
     server.start_again().await.expect("it starts");
     assert_eq!((server.grpc(), server.http()), ports);
-    let retry = client(&server).begin(&Request::new("key")).await;
+    let retry = client(&server).begin(&request()).await;
     let retry = retry.unwrap();
     assert!(
         matches!(retry, claimlock_client::Attempt::InFlight(_)),
@@ -52,8 +56,8 @@ async fn restart_keeps_ports_and_data() {
 async fn test_server_runs_until_dropped() {
     assert!(TestServer::start_binary("/missing/claimlock").is_err());
     let server = TestServer::start_binary(sibling_binary("claimlock").unwrap()).unwrap();
-    let client = Client::connect_lazily(server.endpoint()).unwrap();
-    let attempt = client.begin(&Request::new("k")).await.unwrap();
+    let client = server.client().unwrap();
+    let attempt = client.begin(&request()).await.unwrap();
     assert!(matches!(attempt, Attempt::Claimed(_)));
 
     let mut connection =

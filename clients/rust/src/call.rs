@@ -181,7 +181,7 @@ impl Client {
             request,
             |channel, request| async move { HealthClient::new(channel).check(request).await },
         );
-        let response = response.await?;
+        let response = (response.await).map_err(|it| self.shared.mention_ignored_variables(it))?;
         if response.metadata().contains_key("claimlock-probe-port") {
             return Err(Failure::probe_port(self.endpoint()));
         }
@@ -243,6 +243,7 @@ impl Client {
             };
             let bypass = renews.then(|| self.shared.channels.bypass()).flatten();
             let result = try_once(limit, bypass.clone(), message.clone()).await;
+            let result = result.map_err(|failure| self.shared.mention_ignored_variables(failure));
             let is_overload = result.as_ref().is_err_and(Failure::is_overload);
             let is_timeout = matches!(&result, Err(it) if it.kind == FailureKind::DeadlineExceeded);
             match slot {

@@ -24,12 +24,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
+const TENANT_REQUIRED: &str = "downstream_key depends on the tenant, which is not configured; to keep \
+    its values, set `allow_empty_tenant: true` in Settings, or set CLAIMLOCK_TENANT to the empty string \
+    for Client::from_env; naming a tenant, even `default`, changes them";
+
 /// A held claim.
 ///
 /// Dropping an unfinished claim abandons it in the background with [`Effect::Unknown`]. If
 /// completing or abandoning it was interrupted, or completing it failed, that request is retried in
 /// the background instead, so that a known result is not discarded.
 #[derive(Debug)]
+#[must_use = "dropping a claim abandons it"]
 pub struct Claim {
     pub(crate) client: Client,
     message: proto::ClaimRequest,
@@ -225,14 +230,34 @@ impl Claim {
     /// Derives an idempotency key (64 hex digits) for a downstream service, such as a payment
     /// provider. It is the same for every attempt of this claim and differs for each `name`.
     ///
-    /// It differs between a client whose tenant is unset and one that sets `default`, although they
-    /// share claims, so a takeover between them can repeat the effect. Use [`Self::reference`] in
-    /// new code.
+    /// It differs between the tenants `""` and `default`, although they share claims, so all clients
+    /// must configure the same one. Use [`Self::reference`] in new code.
+    ///
+    /// # Panics
+    ///
+    /// Panics where [`Self::try_downstream_key`] fails.
     #[must_use]
+    #[track_caller]
     pub fn downstream_key(&self, name: &str) -> String {
+        match self.try_downstream_key(name) {
+            Ok(key) => key,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    /// Like [`Self::downstream_key`], but does not panic.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the client's tenant is [configured](crate::Settings::allow_empty_tenant).
+    pub fn try_downstream_key(&self, name: &str) -> Result<String, EffectError> {
+        let shared = &self.client.shared;
+        if !shared.names_tenant {
+            return Err(EffectError::Usage(TENANT_REQUIRED.to_owned()));
+        }
         self.progress().mark_worked();
         let proto::ClaimRequest { scope, key, .. } = &self.message;
-        ids::downstream_key(&self.client.shared.tenant, scope, key, name)
+        Ok(ids::downstream_key(&shared.tenant, scope, key, name))
     }
 
     /// Derives the ID (32 hex digits) to send to a provider. It is the same for every attempt of

@@ -1,6 +1,8 @@
 //! The client, and the state that its clones share.
 
 use crate::credential::{CallMetadata, TRACE_HEADERS, TraceHeaders, trace_header};
+use crate::environment;
+use crate::failure::{Failure, FailureKind};
 use crate::keep_alive::stream::KeepAlive;
 use crate::limiter::Limiter;
 use crate::loss_trace::LossTrace;
@@ -35,6 +37,9 @@ type TraceContext = AssertUnwindSafe<Box<dyn Fn() -> HashMap<String, String> + S
 pub(crate) struct Shared {
     pub(crate) channels: Channels,
     pub(crate) tenant: String,
+    /// Whether the application chose `tenant`, even if it is empty.
+    pub(crate) names_tenant: bool,
+    ignored_variables: Vec<&'static str>,
     pub(crate) metadata: Arc<CallMetadata>,
     pub(crate) keep_alive: KeepAlive,
     pub(crate) limiter: Limiter,
@@ -64,6 +69,18 @@ impl Shared {
         }
     }
 
+    /// Adds the ignored variables to a connection, TLS or authentication failure.
+    pub(crate) fn mention_ignored_variables(&self, mut failure: Failure) -> Failure {
+        let may_be_cause =
+            failure.endpoint.is_some() || failure.kind == FailureKind::Unauthenticated;
+        if may_be_cause && !self.ignored_variables.is_empty() {
+            let names = self.ignored_variables.join(", ");
+            failure.message +=
+                &format!("; this client ignores {names}, which Client::from_env reads");
+        }
+        failure
+    }
+
     /// Increases whenever the bearer token or the TLS files change.
     pub(crate) fn credential_generation(&self) -> u64 {
         self.metadata.generation() + self.channels.dialer().tls_generation()
@@ -91,7 +108,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the endpoint is invalid.
+    /// Fails if the endpoint is invalid, or `CLAIMLOCK_TENANT` names a tenant.
     pub fn connect_lazily(endpoint: impl Into<String>) -> Result<Self, BadSettings> {
         Self::new(Settings {
             endpoint: endpoint.into(),
@@ -103,7 +120,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the settings are invalid.
+    /// Fails if the settings are invalid, or name no tenant although `CLAIMLOCK_TENANT` does.
     pub fn new(settings: Settings) -> Result<Self, BadSettings> {
         Self::with_tls_files(settings, TlsFiles::default())
     }
@@ -115,6 +132,9 @@ impl Client {
     ///
     /// Fails if the settings are invalid, or a file is unreadable or invalid.
     pub fn with_tls_files(settings: Settings, files: TlsFiles) -> Result<Self, BadSettings> {
+        environment::refuse_ignored_tenant(&settings)?;
+        let names_tenant = settings.names_tenant();
+        let ignored_variables = environment::ignored_variables(&settings, &files);
         let channels = Channels::new(Dialer::new(&settings, files)?);
         let metadata = Arc::new(CallMetadata::new(
             settings.credential.as_deref(),
@@ -125,6 +145,8 @@ impl Client {
         Ok(Self {
             shared: Arc::new(Shared {
                 tenant: settings.tenant,
+                names_tenant,
+                ignored_variables,
                 keep_alive: KeepAlive::new(channels.renewals(), metadata.clone()),
                 pipeline: settings.pipeline.then(pipeline),
                 limiter: Limiter::default(),

@@ -62,6 +62,7 @@ pub use {
 };
 
 use crate::Loss;
+use crate::escape::escaped;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +75,7 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 #[non_exhaustive]
 pub enum EffectError {
     /// The step may have happened, or may still happen. Retry the request with the same key.
-    #[error("step {reference} is {}: {cause}", if *.is_pending { "pending" } else { "in flight" })]
+    #[error("step {reference} is {}: {}", if *.is_pending { "pending" } else { "in flight" }, escaped(.cause))]
     #[non_exhaustive]
     InFlight {
         /// The step's reference, which is the ID of its row.
@@ -96,10 +97,10 @@ pub enum EffectError {
     Lost(#[source] Loss),
     /// The call failed with [`WorkError::no_effect`](crate::WorkError::no_effect), and may be tried
     /// again. This says nothing about the claim's other steps.
-    #[error("the call failed without an effect: {0}")]
+    #[error("the call failed without an effect: {}", escaped(.0))]
     NoEffect(#[source] Arc<dyn Error + Send + Sync>),
     /// The program or its setup must change, as the message describes.
-    #[error("{0}")]
+    #[error("{}", escaped(.0))]
     Usage(String),
     /// One of Claimlock's statements failed. After SQLSTATE 40001, retry the transaction.
     #[error(transparent)]
@@ -120,7 +121,7 @@ impl EffectError {
 
 /// A driver's error, with its SQLSTATE.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{message}")]
+#[error("{}", escaped(.message))]
 pub struct DatabaseError {
     message: String,
     sqlstate: Option<String>,

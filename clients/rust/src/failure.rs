@@ -1,5 +1,6 @@
 //! RPC errors and their classification.
 
+use crate::escape::escaped;
 use crate::proto;
 use crate::time::{from_wire, to_wire};
 use std::collections::HashMap;
@@ -52,7 +53,7 @@ pub enum FailureKind {
 
 /// A failed RPC. Expected outcomes, such as a held lock, are not failures.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{}{message}", .endpoint.as_ref().map(|endpoint| format!("{endpoint}: ")).unwrap_or_default())]
+#[error("{}{}", .endpoint.as_ref().map(|endpoint| format!("{endpoint}: ")).unwrap_or_default(), escaped(.message))]
 pub struct Failure {
     /// The category.
     pub kind: FailureKind,

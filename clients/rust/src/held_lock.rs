@@ -50,6 +50,7 @@ pub(crate) fn renewal_request(acquisition: &proto::AcquireLockRequest) -> proto:
 /// A held lock. Dropping it releases it in the background, unless it was lost, in which case
 /// dropping is equivalent to [`HeldLock::leave`].
 #[derive(Debug)]
+#[must_use = "dropping a lock releases it; bind it to a variable, or call `leave`"]
 pub struct HeldLock {
     pub(crate) client: Client,
     pub(crate) message: proto::AcquireLockRequest,

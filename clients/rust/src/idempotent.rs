@@ -13,6 +13,7 @@ use std::time::Duration;
 
 /// The outcome of [`Client::idempotent`].
 #[derive(Clone, Debug, PartialEq)]
+#[must_use = "the work may not have run"]
 pub enum Idempotency {
     /// The work was completed by this call or an earlier one.
     Done {

@@ -26,6 +26,31 @@ pub(crate) fn is_valid_resource(name: &str) -> bool {
     (1..=255).contains(&name.len()) && name.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }
 
+/// Whether an ID is blank, or a null or an object that was converted to a string in any language.
+#[must_use]
+pub fn is_placeholder(id: &str) -> bool {
+    // As in `[object Object]`.
+    let has_object = id.split("[object ").skip(1).any(|rest| {
+        let name = rest.split_once(']').unwrap_or_default().0;
+        !name.is_empty() && !name.contains('[')
+    });
+    // As in `<User object at 0x7f00>`.
+    let inside = id.split('<').skip(1);
+    let has_address = inside
+        .flat_map(|it| it.split(" at 0x").skip(1))
+        .any(|rest| {
+            let address = rest.split_once('>').unwrap_or_default().0;
+            !address.is_empty() && address.bytes().all(|byte| byte.is_ascii_hexdigit())
+        });
+    has_object
+        || has_address
+        || id.bytes().all(|byte| matches!(byte, b' ' | b'\t'..=b'\r'))
+        || matches!(
+            id,
+            "None" | "null" | "undefined" | "NaN" | "<nil>" | "AnonymousUser"
+        )
+}
+
 /// The holder name of a claim or lock that names none.
 #[must_use]
 pub fn default_holder() -> String {

@@ -1,5 +1,6 @@
 //! Renewal outcomes and losses, and their delivery from the stream task to a lease.
 
+use crate::escape::escaped;
 use crate::proto;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub enum LossReason {
 
 /// The loss of a claim or lock.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{detail}")]
+#[error("{}", escaped(.detail))]
 pub struct Loss {
     /// The cause.
     pub reason: LossReason,

@@ -5,7 +5,7 @@
 //!
 //! # async fn charge() -> Result<Vec<u8>, std::io::Error> { Ok(Vec::new()) }
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::connect_lazily("http://127.0.0.1:7420")?;
+//! let client = Client::from_env()?;
 //!
 //! let request = Request::new("order-1001")
 //!     .operation("POST /v1/charges")
@@ -60,6 +60,8 @@ mod connection;
 mod credential;
 pub mod effects;
 mod election;
+mod environment;
+mod escape;
 mod failure;
 mod hand_over;
 mod held_lock;
@@ -123,6 +125,78 @@ mod tests {
     fn client_is_unwind_safe() {
         fn check<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
         check::<Client>();
+    }
+
+    /// Each statement would drop its guard at once. This fails to compile unless it warns.
+    #[expect(dead_code, reason = "it is only compiled")]
+    #[deny(unfulfilled_lint_expectations)]
+    async fn unused_guards_warn(
+        client: Client,
+        lock: Lock,
+        claim: Claim,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        macro_rules! each_warns {
+            ($($call:expr;)+) => {$(
+                #[expect(unused_must_use, reason = "the behaviour under test")]
+                let () = { $call; };
+            )+};
+        }
+        each_warns! {
+            client.acquire(&lock).await?;
+            client.campaign(&lock, drop).await?;
+            client.adopt_lock("ticket").await??;
+            client.lock_all(&[], std::time::Duration::ZERO).await?;
+            client.begin(&Request::new("key")).await?;
+            std::convert::identity(claim);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn placeholders_are_recognized() {
+        for (id, expected) in [
+            ("", true),
+            (" \t\x0b\r\n", true),
+            ("None", true),
+            ("a:[object Object]", true),
+            ("<shop.User object at 0x7f0A>", true),
+            ("Nonette", false),
+            ("[object ]", false),
+            ("[object [a]", false),
+            ("<a at 0x>", false),
+            ("<a at 0xg>", false),
+            ("a at 0x1>", false),
+        ] {
+            assert_eq!(internal::is_placeholder(id), expected, "{id:?}");
+        }
+    }
+
+    #[test]
+    fn error_text_is_one_line() {
+        let text = || String::from("é\n\x1b\u{85}\u{2028}\u{2029}");
+        let mut held = proto::LockHeld::default();
+        held.holders.push(proto::LockHolder {
+            holder: text(),
+            ..Default::default()
+        });
+        let (reason, detail) = (LossReason::Forced, text());
+        let group = GroupError {
+            resource: text(),
+            cause: LockError::Lost(Loss { reason, detail }),
+        };
+        for message in [
+            LockError::Held(held).to_string(),
+            group.to_string(),
+            Failure::from(tonic::Status::internal(text())).to_string(),
+            effects::EffectError::Usage(text()).to_string(),
+            effects::DatabaseError::new(text()).to_string(),
+        ] {
+            assert!(
+                message.ends_with(r"é\n\u{1b}\u{85}\u{2028}\u{2029}"),
+                "{message}"
+            );
+            assert!(!message.contains('\n'), "{message}");
+        }
     }
 
     #[tokio::test]

@@ -1,5 +1,6 @@
 //! Acquiring a lock.
 
+use crate::escape::escaped;
 use crate::failure::Failure;
 use crate::held_lock::{HeldLock, HoldOptions, release, release_request};
 use crate::internal::resource_name;
@@ -11,6 +12,11 @@ use crate::{Client, time};
 use std::fmt;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Time for a holder that has lost its lease to stop, before its successor starts.
+const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(5);
+/// Also covers the time that the holder needs to notice the broken connection.
+const END_ON_CLOSE_LOCK_DELAY: Duration = Duration::from_secs(10);
 
 /// The lock mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,7 +111,9 @@ impl Lock {
         self
     }
 
-    /// Sets how long the lock stays unavailable if the lease expires without a release.
+    /// Sets how long the lock stays unavailable if the lease expires without a release. The default
+    /// is 5 s, or 10 s with [`Lock::end_on_close`], and a lock quorum may reduce it. A fixed lease has
+    /// none. Pass [`Duration::ZERO`] for no delay.
     pub fn lock_delay(mut self, lock_delay: Duration) -> Self {
         self.message.lock_delay = Some(time::to_wire(lock_delay));
         self
@@ -118,7 +126,8 @@ impl Lock {
     /// it is renewed on a new connection before the server notices. If the server is unreachable,
     /// the client reports the loss 2 s after it detects the break, which can be 3 s after the
     /// server did. Set `lock_delay` to 5 s plus the time needed to stop the work. Below 5 s the
-    /// loss is reported sooner, and at 3 s or less immediately.
+    /// loss is reported sooner, and at 3 s or less immediately. It is also immediate with the
+    /// default delay, which the server may have reduced.
     pub fn end_on_close(mut self, end_on_close: bool) -> Self {
         self.hold.end_on_close = end_on_close;
         self
@@ -154,6 +163,7 @@ impl Lock {
 
 /// The outcome of [`Client::acquire`].
 #[derive(Debug)]
+#[must_use = "the lock may be held by someone else, and dropping an acquired one releases it"]
 #[expect(
     clippy::large_enum_variant,
     reason = "short-lived; boxing would add an allocation to the common case"
@@ -184,7 +194,7 @@ impl fmt::Display for LockError {
         match self {
             Self::Held(held) => match held.holders.first() {
                 Some(holder) if !holder.holder.is_empty() => {
-                    write!(f, "the lock is held by {}", holder.holder)
+                    write!(f, "the lock is held by {}", escaped(&holder.holder))
                 }
                 _ => f.write_str("the lock is held"),
             },
@@ -273,6 +283,12 @@ impl Client {
         let mut message = lock.message.clone();
         if message.holder.is_empty() {
             message.holder = crate::internal::default_holder();
+        }
+        if message.lock_delay.is_none() && !lock.hold.is_fixed {
+            message.default_lock_delay = Some(time::to_wire(match lock.hold.end_on_close {
+                true => END_ON_CLOSE_LOCK_DELAY,
+                false => DEFAULT_LOCK_DELAY,
+            }));
         }
         let is_generated_token = message.lock_token.is_empty();
         if is_generated_token {

@@ -1,6 +1,7 @@
 //! Holding several locks. Every client acquires them in byte order, so groups cannot deadlock.
 
 use crate::Client;
+use crate::escape::escaped;
 use crate::failure::Failure;
 use crate::held_lock::HeldLock;
 use crate::internal::resource_name;
@@ -22,7 +23,7 @@ const MAX_LOCKS: usize = 1000;
 
 /// An error from [`Client::lock_all`], after which no lock is held.
 #[derive(Debug, thiserror::Error)]
-#[error("{resource}{}{cause}", if .resource.is_empty() { "" } else { ": " })]
+#[error("{}{}{cause}", escaped(.resource), if .resource.is_empty() { "" } else { ": " })]
 #[non_exhaustive]
 pub struct GroupError {
     /// The name, as given, of the lock that failed; empty if the group as a whole is invalid.
@@ -136,6 +137,7 @@ fn sorted(locks: &[Lock]) -> Result<Vec<&Lock>, Failure> {
 /// Held locks, released in the background on drop. If one is lost, the others are neither renewed
 /// nor released, so that their `lock_delay` applies.
 #[derive(Debug)]
+#[must_use = "dropping a group releases its locks; bind it to a variable, or call `leave`"]
 pub struct LockGroup {
     pub(crate) locks: Vec<HeldLock>,
     first_loss: watch::Receiver<Option<Loss>>,

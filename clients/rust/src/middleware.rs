@@ -46,7 +46,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use http::{HeaderName, Method, Request, Response, StatusCode, request, response};
 use serde_json::Value;
 use std::fmt;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
@@ -69,14 +69,14 @@ type OnEvent = dyn Fn(&Event<'_>) + Send + Sync;
 #[non_exhaustive]
 pub struct Event<'a> {
     /// `claimed`, `replayed`, the kind of a [`Problem`], `left-uncertain` if this request blocked
-    /// its key, `call-pending` for a `call_once` without a result, `failed-open`, or `key-ignored`
-    /// for a write whose method is not protected.
+    /// its key, `call-pending` for a `call_once` without a result, or `failed-open`.
     pub outcome: &'static str,
     /// The cause of a failure, which is withheld from the caller.
     pub error: Option<&'a str>,
 }
 
-/// Runs each POST or PATCH request once per idempotency key, and replays its response to retries.
+/// Runs each write once per idempotency key, and replays its response to retries. POST and PATCH
+/// need a key. Other writes, such as PUT and DELETE, are protected if they have one.
 ///
 /// A replay skips the inner service, so authenticate outside this layer. The inner service runs in
 /// its own task, which outlives a disconnect; [`Client::finish`] waits for it. Clones share one
@@ -93,9 +93,8 @@ pub struct IdempotencyLayer {
     /// The policy, lease, retention and wait of every claim.
     template: crate::Request,
     response_retention: Option<Duration>,
-    /// `None` for POST and PATCH.
+    /// `None` for POST, PATCH and every other write that has a key.
     methods: Option<Vec<Method>>,
-    ignored_key_warning: Arc<Once>,
     is_gateway: bool,
     key_required: bool,
     fail_open: bool,
@@ -138,7 +137,6 @@ impl IdempotencyLayer {
             template: crate::Request::default().on_lease_over(policy),
             response_retention: None,
             methods: None,
-            ignored_key_warning: Arc::new(Once::new()),
             is_gateway: false,
             key_required: true,
             fail_open: false,
@@ -159,22 +157,6 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Whether a method is protected by default. Some servers ignore its case.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn covers(method: &Method) -> bool {
-        ["POST", "PATCH"]
-            .iter()
-            .any(|name| name.eq_ignore_ascii_case(method.as_str()))
-    }
-
-    /// Whether a user ID is blank, or a null or an object that was converted to a string.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_placeholder(user: &str) -> bool {
-        identity::PLACEHOLDER.is_match(user.as_bytes())
-    }
-
     /// Whether a status can show that no work was done. A proxy also sends 502 or 504 after it.
     #[doc(hidden)]
     #[must_use]
@@ -190,8 +172,7 @@ impl IdempotencyLayer {
         self
     }
 
-    /// Replaces the protected methods, POST and PATCH. A layer cannot tell whether it wraps one
-    /// route or a router, so a PUT or DELETE route needs this.
+    /// Protects exactly these methods, and applies [`Self::key_required`] to each of them.
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.methods = Some(methods.into_iter().collect());
         self
@@ -351,22 +332,16 @@ impl IdempotencyLayer {
         }
         let method = request.method();
         let has_key = request.headers().contains_key(IDEMPOTENCY_KEY);
+        // Some servers ignore the case of a method.
         let is_same = |other: &Method| other.as_str().eq_ignore_ascii_case(method.as_str());
         let is_covered = match &self.methods {
             Some(methods) => methods.iter().any(is_same),
-            None => Self::covers(method),
-        };
-        let is_claimed = request.extensions().get::<Claimed>().is_some();
-        if is_claimed && self.methods.is_none() {
             // An outer layer chose the method, and this one's scope and policy must still apply.
-            return true;
-        }
-        if has_key && !is_covered && !method.is_safe() && !is_claimed {
-            self.report("key-ignored", None);
-            self.ignored_key_warning.call_once(|| {
-                tracing::warn!(%method, "Idempotency-Key ignored; set IdempotencyLayer::methods");
-            });
-        }
+            None if request.extensions().get::<Claimed>().is_some() => return true,
+            None => {
+                [Method::POST, Method::PATCH].iter().any(is_same) || has_key && !method.is_safe()
+            }
+        };
         is_covered && (has_key || self.key_required || self.webhook.is_some())
     }
 

@@ -1,15 +1,21 @@
 //! Idempotent requests and their stored responses.
 
+use crate::failure::Failure;
+use crate::internal::is_placeholder;
 use crate::proto;
 use crate::proto::claim_request::Request as Fingerprint;
 use crate::time;
 use std::time::Duration;
+use tonic::Status;
+
+const POLICY_REQUIRED: &str = "the request has no policy for work that fails or crashes; add \
+    .on_lease_over(Policy::MarkUncertain) to block retries until an operator resolves the claim, or \
+    .on_lease_over(Policy::TakeOver) to run the work again, as 0.7.0 did";
 
 /// What happens to a claim whose lease expires before it is completed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
     /// The next caller is granted the claim, with `taken_over` set.
-    #[default]
     TakeOver,
     /// Later callers get the outcome `Uncertain` until the claim is resolved.
     MarkUncertain,
@@ -24,13 +30,14 @@ pub enum Effect {
     Unknown,
 }
 
-/// An idempotent request.
+/// An idempotent request. It needs a [policy](Request::on_lease_over).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Request {
     pub(crate) message: proto::ClaimRequest,
     pub(crate) wait: Duration,
     pub(crate) end_on_close: bool,
+    pub(crate) has_placeholder_scope: bool,
 }
 
 impl Default for Request {
@@ -45,17 +52,28 @@ impl Request {
         Self {
             message: proto::ClaimRequest {
                 key: key.into(),
-                on_lease_over: proto::LeaseOverPolicy::TakeOver.into(),
                 ..Default::default()
             },
             wait: Duration::ZERO,
             end_on_close: false,
+            has_placeholder_scope: false,
         }
     }
 
-    /// Sets the key's namespace, such as a user or account ID.
-    pub fn scope(mut self, scope: impl Into<String>) -> Self {
+    /// Sets the key's namespace, such as a user or account ID. With none or an empty one, all callers
+    /// share the key. Whitespace, or a formatted null such as `None`, is refused when claiming.
+    pub fn scope(self, scope: impl Into<String>) -> Self {
+        let mut request = self.unchecked_scope(scope);
+        let scope = &request.message.scope;
+        request.has_placeholder_scope = !scope.is_empty() && is_placeholder(scope);
+        request
+    }
+
+    /// For the CLI, whose `--scope` is any name.
+    #[doc(hidden)]
+    pub fn unchecked_scope(mut self, scope: impl Into<String>) -> Self {
         self.message.scope = scope.into();
+        self.has_placeholder_scope = false;
         self
     }
 
@@ -124,13 +142,29 @@ impl Request {
         self
     }
 
-    /// Sets what happens if the lease expires before the claim is completed.
+    /// Sets what happens if the lease expires before the claim is completed. This is required.
     pub fn on_lease_over(mut self, policy: Policy) -> Self {
         self.message.set_on_lease_over(match policy {
             Policy::TakeOver => proto::LeaseOverPolicy::TakeOver,
             Policy::MarkUncertain => proto::LeaseOverPolicy::MarkUncertain,
         });
         self
+    }
+
+    /// Refuses a request that could repeat its work unintentionally, or replay another user's result.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if self.message.on_lease_over() == proto::LeaseOverPolicy::Unspecified {
+            return Err(Status::invalid_argument(POLICY_REQUIRED).into());
+        }
+        if self.has_placeholder_scope {
+            let message = format!(
+                "the scope {:?} does not identify a user; pass the user's ID, or omit the scope to \
+                 share the key between all callers",
+                self.message.scope
+            );
+            return Err(Status::invalid_argument(message).into());
+        }
+        Ok(())
     }
 }
 
@@ -139,7 +173,8 @@ impl Request {
 pub struct Response {
     /// An HTTP status, or 0.
     pub status: i32,
-    /// Ordered headers; names may repeat.
+    /// Ordered headers; names may repeat. Credentials, such as `Set-Cookie` and `Authorization`,
+    /// are neither stored nor replayed.
     pub headers: Vec<(String, Vec<u8>)>,
     /// The body, as arbitrary bytes.
     pub body: Vec<u8>,
@@ -173,6 +208,24 @@ pub struct Completion {
     pub retention: Option<Duration>,
     /// How long to retain the response, if shorter than the key's retention.
     pub response_retention: Option<Duration>,
+}
+
+/// Whether a response header is only for the first caller.
+pub(crate) fn is_credential(header: &str) -> bool {
+    let credentials = [
+        "set-cookie",
+        "set-cookie2",
+        "authorization",
+        "authentication-info",
+        "proxy-authentication-info",
+        "x-auth-token",
+    ];
+    credentials.iter().any(|it| it.eq_ignore_ascii_case(header))
+}
+
+pub(crate) fn without_credentials(mut response: proto::StoredResponse) -> proto::StoredResponse {
+    response.headers.retain(|it| !is_credential(&it.name));
+    response
 }
 
 impl From<Response> for proto::StoredResponse {

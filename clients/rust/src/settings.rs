@@ -15,6 +15,10 @@ pub struct Settings {
     pub endpoint: String,
     /// The tenant. If empty, the server uses the credential's tenant, or `default`.
     pub tenant: String,
+    /// States that an empty `tenant` is deliberate. Otherwise it counts as not configured: a client
+    /// refuses to start if `CLAIMLOCK_TENANT` names one, and derives no
+    /// [`downstream_key`](crate::Claim::downstream_key).
+    pub allow_empty_tenant: bool,
     /// A bearer token.
     pub credential: Option<String>,
     /// A file containing the bearer token, such as a mounted secret. Reloaded when it changes.
@@ -25,6 +29,9 @@ pub struct Settings {
     pub ca_pem: Option<Vec<u8>>,
     /// The client's certificate and its key in PEM, for mutual TLS.
     pub identity_pem: Option<(Vec<u8>, Vec<u8>)>,
+    /// Allows a credential or certificate with an `http://` endpoint that is not loopback, for
+    /// example in a mesh that encrypts the traffic. The default is `CLAIMLOCK_INSECURE`.
+    pub insecure: Option<bool>,
     /// The timeout per call, including retries but excluding `wait`. Also limits how long the
     /// server may be unreachable during a wait. Defaults to 10 s.
     pub call_timeout: Duration,
@@ -40,10 +47,12 @@ impl Default for Settings {
         Self {
             endpoint: "http://127.0.0.1:7420".to_owned(),
             tenant: String::new(),
+            allow_empty_tenant: false,
             credential: None,
             credential_file: None,
             ca_pem: None,
             identity_pem: None,
+            insecure: None,
             call_timeout: CALL_TIMEOUT,
             pipeline: false,
             traceparent: None,
@@ -51,8 +60,19 @@ impl Default for Settings {
     }
 }
 
+impl Settings {
+    pub(crate) fn names_tenant(&self) -> bool {
+        self.allow_empty_tenant || !self.tenant.is_empty()
+    }
+
+    pub(crate) fn has_credential(&self) -> bool {
+        self.credential.is_some() || self.credential_file.is_some()
+    }
+}
+
 /// Invalid [`Settings`].
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum BadSettings {
     /// Not `http://host:port` or `https://host:port`, or a list that mixes them.
     #[error(
@@ -71,4 +91,30 @@ pub enum BadSettings {
     /// The credential file or one of the [`TlsFiles`](crate::TlsFiles) is unreadable or empty.
     #[error("cannot read credential file {path}: {why}", path = .0.display(), why = .1)]
     CredentialFile(PathBuf, #[source] std::io::Error),
+    /// A credential or certificate is set, but an endpoint on another host does not use TLS.
+    #[error(
+        "{what} is set, but http://{host} is not encrypted and not a loopback address; use https://, \
+         or set `insecure: Some(true)` or CLAIMLOCK_INSECURE=true if the network protects the traffic"
+    )]
+    Plaintext {
+        /// The setting that needs TLS.
+        what: &'static str,
+        /// The endpoint's host.
+        host: String,
+    },
+    /// `CLAIMLOCK_TENANT` names this tenant, and the client would use another.
+    #[error(
+        "CLAIMLOCK_TENANT is {0:?}, but this client does not read it, so it would not share keys and \
+         locks with clients that do; to keep its keys and locks, set `allow_empty_tenant: true` in \
+         Settings; to move to that tenant, use Client::from_env() or set `tenant: {0:?}.into()`"
+    )]
+    IgnoredTenant(String),
+    /// An environment variable is invalid.
+    #[error("invalid {name}: {problem}")]
+    Variable {
+        /// The variable's name.
+        name: &'static str,
+        /// What is wrong with it.
+        problem: &'static str,
+    },
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use claimlock_client::middleware::IdempotencyLayer;
+use claimlock_client::internal::is_placeholder;
 use http::{HeaderMap, HeaderName};
 use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -98,7 +98,7 @@ fn join(values: impl Iterator<Item = Option<String>>, separator: &str) -> Option
 }
 
 fn escape(value: &str) -> Option<String> {
-    if IdempotencyLayer::is_placeholder(value) {
+    if is_placeholder(value) {
         return None;
     }
     Some(

@@ -1,5 +1,6 @@
 //! Determines who owns a request's key.
 
+use claimlock_client::internal::is_placeholder;
 use claimlock_client::middleware::{IdempotencyLayer, Problem};
 use claimlock_client::{Client, Policy};
 use http::header::HOST;
@@ -73,7 +74,7 @@ impl Scope {
                 Role::Credential => format!("sha256:{}", hex::encode(Sha256::digest(value))),
                 _ => String::from_utf8(value.to_vec()).map_err(|_| SCOPE_MISSING)?,
             };
-            if *role == Role::User && IdempotencyLayer::is_placeholder(&value) {
+            if *role == Role::User && is_placeholder(&value) {
                 // The layer refuses a request without an owner.
                 return Ok(());
             }

@@ -8,7 +8,7 @@ use crate::support::service::{Coordination, counting_client, health, patient};
 use crate::support::stream::{Stream, assert_draining};
 use crate::support::{BOUND, Backend, Fixture, behaviour, eventually};
 use claimlock::testing::Config;
-use claimlock_client::{Attempt, Client, Request};
+use claimlock_client::{Attempt, Client, Policy, Request};
 use futures_util::future::join_all;
 use std::error::Error as _;
 use std::sync::Arc;
@@ -141,7 +141,9 @@ async fn max_age_loses_no_response() {
         while connections.load(Ordering::Relaxed) < 15 {
             replay_or_unsent(&stub, "k").await;
             // The library retries what was not sent.
-            let request = Request::new("k").operation("POST /v1/charges");
+            let request = Request::new("k")
+                .on_lease_over(Policy::TakeOver)
+                .operation("POST /v1/charges");
             let attempt = client.begin(&request).await;
             assert!(matches!(attempt, Ok(Attempt::Replay(_))), "{attempt:?}");
         }

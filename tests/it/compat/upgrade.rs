@@ -7,7 +7,7 @@ use crate::support::program::{FILE, Program};
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::shell::{Shell, run};
 use crate::support::{BOUND, eventually};
-use claimlock_client::{Acquisition, Idempotency, Lock, Request, Response, WorkError};
+use claimlock_client::{Acquisition, Idempotency, Lock, Policy, Request, Response, WorkError};
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use std::cell::Cell;
@@ -198,7 +198,8 @@ async fn concurrent_claims_run_once() {
     side_by_side(WITHOUT_QUORUM, async |servers, _| {
         let clients = servers.map(client);
         for key in 0..50 {
-            let (request, runs) = (Request::new(key.to_string()).wait(BOUND), Cell::new(0));
+            let request = Request::new(key.to_string()).on_lease_over(Policy::TakeOver);
+            let (request, runs) = (request.wait(BOUND), Cell::new(0));
             let expected = Response::new(201, key.to_string());
             let calls = clients.iter().cycle().skip(key).take(8).map(|client| {
                 client.idempotent(&request, async |_| {

@@ -1,10 +1,10 @@
 //! Claims whose future or guard is dropped, and claims that wait.
 
-use super::{HOUR, Proxied, begin};
+use super::{HOUR, Proxied, begin, take_over};
 use crate::support::metrics::{Scrape, handled};
 use crate::support::proxy::Mode;
 use claimlock_client::{
-    Attempt, Claim, Client, Effect, Idempotency, IdempotentError, Request, Response, WorkError,
+    Attempt, Claim, Client, Effect, Idempotency, IdempotentError, Response, WorkError,
 };
 use futures_util::future::join_all;
 use std::cell::Cell;
@@ -23,7 +23,7 @@ async fn charge(_: &Claim) -> Result<Response, WorkError<()>> {
 }
 
 async fn assert_replay(client: &Client, key: &str, response: Option<Response>) {
-    let outcome = client.idempotent(&Request::new(key), charge).await.unwrap();
+    let outcome = client.idempotent(&take_over(key), charge).await.unwrap();
     let replayed = true;
     assert_eq!(outcome, Idempotency::Done { response, replayed });
 }
@@ -31,7 +31,7 @@ async fn assert_replay(client: &Client, key: &str, response: Option<Response>) {
 #[tokio::test]
 async fn concurrent_callers_share_one_result() {
     let t = Proxied::start().await;
-    let (request, runs) = (Request::new("k").wait(HOUR), Cell::new(0));
+    let (request, runs) = (take_over("k").wait(HOUR), Cell::new(0));
     let callers = (0..20).map(|_| {
         t.client.idempotent(&request, async |claim| {
             runs.set(runs.get() + 1);
@@ -51,13 +51,13 @@ async fn concurrent_callers_share_one_result() {
 #[tokio::test]
 async fn dropped_guard_keeps_the_last_checkpoint() {
     let t = Proxied::start().await;
-    let claim = begin(&t.client, &Request::new("k")).await;
+    let claim = begin(&t.client, &take_over("k")).await;
     for page in ["page 1", "page 2", "page 3"] {
         claim.save_checkpoint(page.into()).await.unwrap().unwrap();
     }
     drop(claim);
     t.recover().await;
-    let next = begin(&t.direct, &Request::new("k")).await;
+    let next = begin(&t.direct, &take_over("k")).await;
     assert_eq!(
         (next.checkpoint(), next.taken_over()),
         (&b"page 3"[..], true)
@@ -67,7 +67,7 @@ async fn dropped_guard_keeps_the_last_checkpoint() {
 #[tokio::test]
 async fn complete_sends_the_receipt() {
     let t = Proxied::start().await;
-    let mut claim = begin(&t.client, &Request::new("k")).await;
+    let mut claim = begin(&t.client, &take_over("k")).await;
     t.fixture.lose_data().await;
     claim
         .complete(Some(charged()), None)
@@ -80,7 +80,7 @@ async fn complete_sends_the_receipt() {
 #[tokio::test]
 async fn result_is_stored_after_cancellation() {
     let t = Proxied::start().await;
-    let (request, done) = (Request::new("k"), Notify::new());
+    let (request, done) = (take_over("k"), Notify::new());
     let call = t.client.idempotent(&request, async |claim| {
         t.proxy.set(Mode::Cut).await;
         done.notify_one();
@@ -99,9 +99,9 @@ async fn result_is_stored_after_an_outage() {
     let t = Proxied::start().await;
     let call_timeout = Duration::from_secs(2);
     let impatient = t.client.with_call_timeout(call_timeout);
-    let mut cancelled = begin(&t.client, &Request::new("cancelled")).await;
-    let mut failed = begin(&impatient, &Request::new("failed")).await;
-    let request = Request::new("helper");
+    let mut cancelled = begin(&t.client, &take_over("cancelled")).await;
+    let mut failed = begin(&impatient, &take_over("failed")).await;
+    let request = take_over("helper");
     let outcome = impatient.idempotent(&request, async |claim| {
         t.proxy.set(Mode::Cut).await;
         let completion = timeout(SHORT, cancelled.complete(Some(charged()), None));
@@ -126,10 +126,10 @@ async fn result_is_stored_after_an_outage() {
 async fn rejected_result_still_completes() {
     let t = Proxied::start().await;
     let invalid = || Response::new(1_000_000, "charged");
-    let mut claim = begin(&t.client, &Request::new("guard")).await;
+    let mut claim = begin(&t.client, &take_over("guard")).await;
     claim.complete(Some(invalid()), None).await.unwrap_err();
     drop(claim);
-    let (request, work) = (Request::new("helper"), async |_: &Claim| {
+    let (request, work) = (take_over("helper"), async |_: &Claim| {
         Ok::<_, WorkError<()>>(invalid())
     });
     let outcome = t.client.idempotent(&request, work).await;
@@ -145,19 +145,19 @@ async fn rejected_result_still_completes() {
 #[tokio::test]
 async fn cancelled_abandon_keeps_its_effect() {
     let t = Proxied::start().await;
-    let claim = begin(&t.client, &Request::new("k")).await;
+    let claim = begin(&t.client, &take_over("k")).await;
     t.proxy.set(Mode::Cut).await;
     let abandon = timeout(SHORT, claim.abandon(Effect::None, "declined"));
     abandon.await.unwrap_err();
     t.recover().await;
-    assert!(!begin(&t.direct, &Request::new("k")).await.taken_over());
+    assert!(!begin(&t.direct, &take_over("k")).await.taken_over());
 }
 
 #[tokio::test]
 async fn waiter_does_not_poll() {
     let t = Proxied::start().await;
-    let claim = begin(&t.client, &Request::new("k").holder("first")).await;
-    let (request, mut holders) = (Request::new("k").wait(HOUR), Vec::new());
+    let claim = begin(&t.client, &take_over("k").holder("first")).await;
+    let (request, mut holders) = (take_over("k").wait(HOUR), Vec::new());
     let waiter = t
         .client
         .begin_with(&request, |in_flight| holders.push(in_flight.holder.clone()));
@@ -177,11 +177,11 @@ async fn waiter_does_not_poll() {
 #[tokio::test]
 async fn waiter_survives_a_restart() {
     let t = Proxied::start().await;
-    let claim = begin(&t.direct, &Request::new("k")).await;
+    let claim = begin(&t.direct, &take_over("k")).await;
     let client = t.client.clone();
-    let waiter = tokio::spawn(async move { begin(&client, &Request::new("k").wait(HOUR)).await });
+    let waiter = tokio::spawn(async move { begin(&client, &take_over("k").wait(HOUR)).await });
     Scrape::wait_for(&t.fixture.service, "claimlock_waiters", 1).await;
     let _restarted = t.restart().await;
     claim.abandon(Effect::None, "").await.unwrap().unwrap();
-    waiter.await.unwrap();
+    drop(waiter.await.unwrap());
 }

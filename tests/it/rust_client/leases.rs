@@ -1,13 +1,13 @@
 //! Leases on the KeepAlive stream, with and without `end_on_close`.
 
-use super::{HOUR, Proxied, acquire, begin, bounded, connect};
+use super::{HOUR, Proxied, acquire, begin, bounded, connect, take_over};
 use crate::support::metrics::{Scrape, on_streams};
 use crate::support::proxy::Mode;
 use crate::support::redis::RedisOptions;
 use crate::support::service::patient;
 use crate::support::{BOUND, Backend, Fixture, Stores, eventually};
 use claimlock_client::proto::ClaimState;
-use claimlock_client::{Lock, LossReason, Request};
+use claimlock_client::{Lock, LossReason};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -36,7 +36,7 @@ async fn idle_leases_move_to_a_new_stream() {
     let t = Proxied::start().await;
     let leases = join_all((0..20).map(async |number: i32| {
         let name = number.to_string();
-        let claim = begin(&t.client, &Request::new(&name).lease(HOUR / 2)).await;
+        let claim = begin(&t.client, &take_over(&name).lease(HOUR / 2)).await;
         (
             acquire(&t.client, &Lock::new(name).lease(HOUR / 2)).await,
             claim,
@@ -131,7 +131,7 @@ async fn detached_lock_outlives_the_stream() {
 #[tokio::test]
 async fn claim_resumes_unless_taken_over() {
     let t = Proxied::start().await;
-    let mut claim = begin(&t.client, &Request::new("k").lease(HOUR).end_on_close(true)).await;
+    let mut claim = begin(&t.client, &take_over("k").lease(HOUR).end_on_close(true)).await;
     on_streams(&t.fixture.service, 0, 1).await;
     t.proxy.set(Mode::Cut).await;
     eventually("the lease to end", async || {

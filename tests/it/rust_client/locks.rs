@@ -1,9 +1,9 @@
 //! Lock guards, waiting, and locks that are lost during the work.
 
-use super::{HOUR, Proxied, acquire, begin, bounded};
+use super::{HOUR, Proxied, acquire, begin, bounded, take_over};
 use crate::support::eventually;
 use crate::support::proxy::Mode;
-use claimlock_client::{Acquisition, Lock, LockError, LossReason, Request};
+use claimlock_client::{Acquisition, Lock, LockError, LossReason};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -64,7 +64,7 @@ async fn waiter_reconnects_and_reports_once() {
 #[tokio::test]
 async fn failed_retry_keeps_a_given_tokens_grant() {
     let t = Proxied::start().await;
-    let request = Request::new("k").token("worker-1-attempt-1");
+    let request = take_over("k").token("worker-1-attempt-1");
     let lock = Lock::new("disk").token("worker-1-attempt-1");
     let _claim = begin(&t.direct, &request).await;
     let _held = acquire(&t.direct, &lock).await;

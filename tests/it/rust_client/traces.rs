@@ -1,9 +1,10 @@
 //! The tracing set-up of the client's README.
 
+use super::take_over;
 use crate::support::collector::Collector;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
-use claimlock_client::{Client, Lock, Request, Settings};
+use claimlock_client::{Client, Lock, Settings};
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{Status, TraceContextExt as _, TracerProvider as _};
@@ -54,7 +55,7 @@ async fn calls_and_losses_join_current_span() {
     for (client, outcome) in [(&unary, "claimed"), (&pipelined, "mismatch")] {
         let span = tracing::info_span!("checkout");
         let caller = span.context().span().span_context().clone();
-        let request = Request::new("k").operation(outcome);
+        let request = take_over("k").operation(outcome);
         attempts.push(client.begin(&request).instrument(span).await.unwrap());
         let (call, _) = collector.trace("claimlock.outcome", outcome).await;
         assert_eq!(call.trace_id(), caller.trace_id().to_string());

@@ -1,7 +1,7 @@
 //! Connections and Pipeline streams.
 
 use super::stub::Stub;
-use super::{HOUR, Proxied, acquire, begin};
+use super::{HOUR, Proxied, acquire, begin, take_over};
 use crate::support::certificates::{certificates, tls_settings};
 use crate::support::credentials::{CredentialsFile, credential, token_of};
 use crate::support::eventually;
@@ -11,7 +11,7 @@ use crate::support::redis::RedisServer;
 use crate::support::service::Service;
 use bytes::Bytes;
 use claimlock_client::proto::*;
-use claimlock_client::{Client, FailureKind, Lock, Request, Response, Settings, new_token, wire};
+use claimlock_client::{Client, FailureKind, Lock, Response, Settings, new_token, wire};
 use futures_util::future::join_all;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -60,7 +60,7 @@ async fn oversized_message_is_not_sent() {
         (FailureKind::Invalid, "TOO_LARGE")
     );
     assert!(failure.nothing_happened());
-    begin(&t.direct, &Request::new("k")).await;
+    drop(begin(&t.direct, &take_over("k")).await);
 }
 
 /// The server allows 1,000 streams per connection.
@@ -69,7 +69,7 @@ async fn waiters_do_not_block_other_calls() {
     let t = Proxied::start().await;
     let _disk = acquire(&t.client, &Lock::new("disk").lease(HOUR)).await;
     let other = acquire(&t.direct, &Lock::new("other").lease(HOUR)).await;
-    let mut claim = begin(&t.direct, &Request::new("k").lease(HOUR)).await;
+    let mut claim = begin(&t.direct, &take_over("k").lease(HOUR)).await;
     let _waiters: Vec<_> = (0..1100).map(|_| spawn_waiter(t.direct.clone())).collect();
     Scrape::wait_for(&t.fixture.service, "claimlock_waiters", 1100).await;
     claim.complete(None, None).await.unwrap().unwrap();
@@ -95,7 +95,7 @@ async fn waiters_use_tls_and_the_credential() {
     let client = Client::new(settings).unwrap();
     let first = acquire(&client, &Lock::new("disk")).await;
     let lock = Lock::new("disk").wait(HOUR);
-    tokio::join!(acquire(&client, &lock), async {
+    let (_second, ()) = tokio::join!(acquire(&client, &lock), async {
         Scrape::wait_for(&service, "claimlock_waiters", 1).await;
         first.release().await.unwrap().unwrap();
     });

@@ -1,11 +1,11 @@
 //! Responses that our server does not send.
 
 use super::stub::{KeepAlive, Stub};
-use super::{HOUR, acquire, begin, bounded};
+use super::{HOUR, acquire, begin, bounded, take_over};
 use crate::support::eventually;
 use claimlock_client::proto::claim_response::Outcome;
 use claimlock_client::proto::{Claimed, InFlight};
-use claimlock_client::{Client, Failure, FailureKind, Lock, LossReason, Request};
+use claimlock_client::{Client, Failure, FailureKind, Lock, LossReason};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -60,7 +60,7 @@ async fn refused_retry_is_rolled_back() {
         ),
     ] {
         let (client, stub) = respond(vec![first, Err(second)]).await;
-        let failure = client.begin(&Request::new("k")).await.unwrap_err();
+        let failure = client.begin(&take_over("k")).await.unwrap_err();
         assert_rolled_back(&stub, failure, kind).await;
     }
     let (client, stub) = respond(vec![]).await;
@@ -86,7 +86,7 @@ async fn quota_refusal_has_no_effect() {
     ];
     let (client, _) = respond(responses).await;
     for kind in [FailureKind::Forbidden, FailureKind::Quota] {
-        let failure = client.begin(&Request::new("k")).await.unwrap_err();
+        let failure = client.begin(&take_over("k")).await.unwrap_err();
         assert_eq!((failure.kind, failure.nothing_happened()), (kind, true));
     }
 }
@@ -94,7 +94,7 @@ async fn quota_refusal_has_no_effect() {
 #[tokio::test]
 async fn repeated_grant_updates_the_fencing_token() {
     let (client, _) = respond(vec![Ok(claimed(1, 0)), Ok(claimed(2, 30))]).await;
-    assert_eq!(begin(&client, &Request::new("k")).await.fencing_token(), 2);
+    assert_eq!(begin(&client, &take_over("k")).await.fencing_token(), 2);
 }
 
 #[tokio::test]
@@ -106,13 +106,13 @@ async fn extreme_durations_do_not_overflow() {
     });
     let never = retry_after(Code::Unavailable, "", Duration::MAX);
     let (client, _) = respond(vec![Err(never), Ok(in_flight), Ok(claimed(1, i64::MAX))]).await;
-    let failure = client.begin(&Request::new("k")).await.unwrap_err();
+    let failure = client.begin(&take_over("k")).await.unwrap_err();
     assert_eq!(failure.kind, FailureKind::Unavailable);
 
     let client = client.with_call_timeout(Duration::MAX);
-    begin(
+    let _claim = begin(
         &client,
-        &Request::new("k").wait(Duration::MAX).lease(Duration::MAX),
+        &take_over("k").wait(Duration::MAX).lease(Duration::MAX),
     )
     .await;
     let request = claimlock_client::proto::AcquireLockRequest {
@@ -174,7 +174,7 @@ async fn faulty_keep_alive_streams() {
 #[tokio::test]
 async fn reference_needs_an_identity() {
     let (client, _) = respond(vec![Ok(claimed(1, 3600))]).await;
-    let claim = begin(&client, &Request::new("k")).await;
+    let claim = begin(&client, &take_over("k")).await;
     let error = claim.reference("charge").unwrap_err().to_string();
     assert!(error.contains("no identity"), "{error}");
 }

@@ -1,12 +1,12 @@
 //! One table of cases for the transactions of every driver, and one for what `call_once` accepts.
 
 use crate::pools::{bb8, deadpool, sqlx_pool};
-use crate::{Fixture, connect, count, find, require_send};
+use crate::{Fixture, connect, count, find, require_send, take_over};
 use axum::BoxError;
 use claimlock_client::effects::{
     EffectError, Executor, Recovery, SqlxConnection, SqlxTransaction, Transaction,
 };
-use claimlock_client::{Effect, Lock, Request, WorkError};
+use claimlock_client::{Effect, Lock, WorkError};
 use claimlock_conformance::options::sibling_binary;
 use sqlx::{Connection as _, Executor as _, PgConnection};
 use std::process::Command;
@@ -65,7 +65,7 @@ fn kind(error: Option<&EffectError>) -> &str {
 
 /// Runs a case in `tx`, and returns its outcome.
 async fn transact(f: &Fixture, db: &Database, tx: &impl Driver, case: &str) -> String {
-    let claim = f.claim(&Request::new("key")).await;
+    let claim = f.claim(&take_over("key")).await;
     let other = connect(&f.url).await;
     match case {
         "mismatch" => db
@@ -178,7 +178,7 @@ async fn sqlx_rollback_inside_a_step_is_noticed() {
         ("rollback", "usage", 0),
         ("control", "usage", 1),
     ] {
-        let claim = f.claim(&Request::new(case)).await;
+        let claim = f.claim(&take_over(case)).await;
         let mut connection = PgConnection::connect(&f.url).await.unwrap();
         let mut tx = connection.begin().await.unwrap();
         let tx = SqlxTransaction::new(&mut tx);
@@ -229,7 +229,7 @@ async fn call_cases(f: &Fixture, db: &Database, name: &str, executor: &impl Exec
         ),
     ] {
         db.batch_execute(setup).await.unwrap();
-        let claim = f.claim(&Request::new("key")).await;
+        let claim = f.claim(&take_over("key")).await;
         let run = async |_| match case {
             "no effect" => Err(WorkError::no_effect("refused")),
             "unrestorable" => Ok((String::new(), f64::NAN)),
@@ -274,7 +274,7 @@ async fn sqlx_migrate_applies_the_schema() {
         let migrator = sqlx::migrate::Migrator::new(directory.path());
         migrator.await.unwrap().run(&pool).await.unwrap();
     }
-    let claim = f.claim(&Request::new("key")).await;
+    let claim = f.claim(&take_over("key")).await;
     let run = async |reference| Ok(reference);
     claim.call_once(&pool, "charge", run, find).await.unwrap();
     assert_eq!(count(&db, "claimlock_effects").await, 1);

@@ -2,10 +2,10 @@
 
 use crate::provider::closed_port;
 use crate::recipes::bb8::Calls;
-use crate::{Fixture, connect, count, find};
+use crate::{Fixture, connect, count, find, take_over};
 use bb8_postgres::PostgresConnectionManager;
 use claimlock_client::effects::{DatabaseError, EffectError, Executor, Pool, Resumable, Step};
-use claimlock_client::{Claim, Effect, Request};
+use claimlock_client::{Claim, Effect};
 use futures_util::future::{join, join_all};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -58,7 +58,7 @@ fn is_starved(result: &Result<String, EffectError>) -> bool {
 
 async fn starvation_cases<P: Pool>(f: &Fixture, open: fn(&str) -> P) {
     let (name, pool) = (std::any::type_name::<P>(), open(&f.url));
-    let claim = f.claim(&Request::new(name)).await;
+    let claim = f.claim(&take_over(name)).await;
     let impatient = |name| Step::new(name).starvation_timeout(LIMIT / 10);
 
     let held = pool.acquire().await.unwrap();
@@ -102,7 +102,7 @@ async fn only_a_stalled_pool_is_starved() {
     let (f, db) = Fixture::start().await;
     db.batch_execute(SLOW_CONFIRM).await.unwrap();
     let behind_the_application = async {
-        let (claim, pool) = (f.claim(&Request::new("key")).await, deadpool(&f.url));
+        let (claim, pool) = (f.claim(&take_over("key")).await, deadpool(&f.url));
         let queue = (0..10).map(async |_| {
             let _held = pool.acquire().await.unwrap();
             sleep(Duration::from_millis(300)).await;
@@ -166,7 +166,7 @@ async fn cancel(claim: &Claim, db: &Database, executor: &impl Executor, meanwhil
 
 async fn withdraws_in_background<P: Pool>(f: &Fixture, db: &Database, pool: P) {
     let name = std::any::type_name::<P>();
-    let claim = f.claim(&Request::new(name)).await;
+    let claim = f.claim(&take_over(name)).await;
     cancel(&claim, db, &pool, || {}).await;
     drop(pool);
     f.client.finish(LIMIT * 15).await;
@@ -198,7 +198,7 @@ async fn cancelled_call_is_withdrawn_or_logged() {
     assert_eq!(statements(), [""; 0]);
 
     for case in ["operator", "retry", "shutdown"] {
-        let claim = f.claim(&Request::new(case)).await;
+        let claim = f.claim(&take_over(case)).await;
         if case == "shutdown" {
             let pool = deadpool(&f.url);
             cancel(&claim, &db, &pool, || pool.close()).await;
@@ -247,7 +247,7 @@ async fn borrowed_executor_does_not_strand_a_call() {
     let (f, db) = Fixture::start().await;
     // The withdrawal gets a try at once. The result waits for the step's next use.
     for (statement, arrives, pending) in [("_intend", true, 0), ("_record", false, 1)] {
-        let (request, db) = (Request::new(statement), &db);
+        let (request, db) = (take_over(statement), &db);
         let claim = f.claim(&request).await;
         let failing = Failing {
             db,

@@ -3,10 +3,10 @@
 use crate::pools::sqlx_pool;
 use crate::recipes::bank::Bank;
 use crate::recipes::shop::{Shop, checkout};
-use crate::{Database, Fixture, count, require_send};
+use crate::{Database, Fixture, count, require_send, take_over};
 use axum::Router;
+use claimlock_client::Effect;
 use claimlock_client::testing::{Rehearsal, rehearse};
-use claimlock_client::{Effect, Request};
 use std::process::Stdio;
 use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -29,7 +29,7 @@ async fn start() -> (Fixture, Database) {
 }
 
 async fn attempt(f: &Fixture, shop: Arc<Shop>, key: &str, cents: u64) -> String {
-    let (claim, checkout) = (f.claim(&Request::new(key)).await, checkout(shop.clone()));
+    let (claim, checkout) = (f.claim(&take_over(key)).await, checkout(shop.clone()));
     let result = require_send(checkout.run(&claim, &shop.calls, cents)).await;
     claim.abandon(Effect::Unknown, "").await.unwrap().unwrap();
     match result {

@@ -2,7 +2,7 @@
 
 use crate::pools::{deadpool, sqlx_pool};
 use crate::recipes::{resumer, shop::Checkout};
-use crate::{Fixture, count, find, insert, require_send, time_out};
+use crate::{Fixture, count, find, insert, require_send, take_over, time_out};
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::routing::post;
@@ -10,7 +10,7 @@ use axum::{BoxError, Extension, Router};
 use claimlock_client::effects::{EffectError, Executor, Recovery, Resumable, Step, Steps};
 use claimlock_client::middleware::{Claimed, IdempotencyLayer};
 use claimlock_client::testing::{NoDatabase, Rehearsal, rehearse};
-use claimlock_client::{Effect, Policy, Request, Response, WorkError};
+use claimlock_client::{Effect, Idempotency, Policy, Response, WorkError};
 use futures_util::{FutureExt as _, future::join};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -186,7 +186,7 @@ async fn run_cases(f: &Fixture, db: &tokio_postgres::Client, executor: &impl Exe
         ("ignored SQL error", r#""order" is not committed"#),
         ("bad input", "input cannot be restored"),
     ] {
-        let claim = f.claim(&Request::new(case)).await;
+        let claim = f.claim(&take_over(case)).await;
         let input = if case == "bad input" { f64::NAN } else { 1.0 };
         let charged = async {
             while count(db, "claimlock_unfinished WHERE done->'charge' IS NOT NULL").await == 0 {}
@@ -208,7 +208,7 @@ async fn failed_run_leaves_the_claim_unresolved() {
     run_cases(&f, &db, &deadpool(&f.url)).await;
     run_cases(&f, &db, &sqlx_pool(&f.url)).await;
 
-    let (checkout, claim) = (checkout(&f.url), f.claim(&Request::new("key")).await);
+    let (checkout, claim) = (checkout(&f.url), f.claim(&take_over("key")).await);
     let tx = db.transaction().await.unwrap();
     checkout.run(&claim, &tx, 1.0).await.unwrap_err();
     assert_eq!(
@@ -231,13 +231,14 @@ async fn failed_run_leaves_the_claim_unresolved() {
 async fn run_uses_every_kind_of_claim() {
     let (f, db) = Fixture::start().await;
     let (checkout, pool) = (Arc::new(checkout(&f.url)), deadpool(&f.url));
-    let request = Request::new("idempotent");
+    let request = take_over("idempotent");
     let outcome = f.client.idempotent(&request, async |claim| {
         // The guide passes `&claim`, which must also compile where the claim is already borrowed.
         let order = checkout.run(&claim, &pool, 1.0).await;
         Ok::<_, WorkError<()>>(Response::new(201, order.unwrap().to_string()))
     });
-    require_send(outcome).await.unwrap();
+    let outcome = require_send(outcome).await.unwrap();
+    assert!(matches!(outcome, Idempotency::Done { .. }), "{outcome:?}");
     assert_eq!(count(&db, "orders").await, 1);
 
     let handler = async move |Extension(claim): Extension<Claimed>| {
@@ -272,7 +273,7 @@ async fn resuming_stops_between_functions() {
         }
     });
     for key in ["panic", "a", "b", "c"] {
-        let claim = f.claim(&Request::new(key)).await;
+        let claim = f.claim(&take_over(key)).await;
         checkout.run(&claim, &pool, 1).await.unwrap_err();
     }
     let make_due = "UPDATE claimlock_resumables SET due_at = created_at";
@@ -306,7 +307,7 @@ struct Cart {
 }
 
 #[tokio::test]
-async fn changed_type_fails_only_a_strict_function() {
+async fn changed_type_fails_unless_lenient() {
     let (f, db) = Fixture::start().await;
     let pool = deadpool(&f.url);
     let define = |is_broken: bool| {
@@ -335,7 +336,7 @@ async fn changed_type_fails_only_a_strict_function() {
                 None,
             ),
         ] {
-            let claim = f.claim(&Request::new(format!("{place} {stored}"))).await;
+            let claim = f.claim(&take_over(format!("{place} {stored}"))).await;
             let run = async |function: Resumable<Cart, ()>| {
                 let result = function.run(&claim, &pool, Cart::default()).await;
                 result.map_err(|error| error.to_string())
@@ -344,12 +345,78 @@ async fn changed_type_fails_only_a_strict_function() {
             db.batch_execute(&format!("UPDATE {place} = '{stored}'"))
                 .await
                 .unwrap();
-            let outcome = run(define(false).strict()).await;
+            let outcome = run(define(false)).await;
             assert_eq!(outcome.is_ok(), lost.is_none(), "{stored}: {outcome:?}");
             if let Some(member) = lost {
                 assert!(outcome.unwrap_err().contains(member), "{stored}");
-                run(define(false)).await.unwrap();
+                run(define(false).strict()).await.unwrap_err();
+                run(define(false).lenient()).await.unwrap();
             }
+        }
+    }
+
+    // Release 0.7.0 begins a function with version 2, and need not have been strict.
+    let removed = r#"{"amount_cents": 1, "rate": 1, "items": [], "note": "x"}"#;
+    for (key, (version, input, function, finished)) in [
+        (2, removed, define(false), 1),
+        (2, removed, define(false).strict(), 0),
+        (2, r#"{"cents": 4200}"#, define(false), 0),
+        (4, removed, define(false), 0),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let claim = f.claim(&take_over(key.to_string())).await;
+        (define(true).run(&claim, &pool, Cart::default()).await).unwrap_err();
+        let age = format!(
+            r#"UPDATE claimlock_resumables SET input = '{input}', due_at = created_at,
+            step = step || '{{"version": {version}}}' WHERE step->>'key' = '{key}'"#
+        );
+        db.batch_execute(&age).await.unwrap();
+        let resumed = function.resume(&pool).await.unwrap();
+        assert_eq!(
+            (resumed.finished, resumed.failed),
+            (finished, 1 - finished),
+            "{key}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn replay_refuses_only_a_rename() {
+    let (f, mut db) = Fixture::start().await;
+    let pool = deadpool(&f.url);
+    let function = Resumable::<(), Vec<Cart>>::new("carts", async |_, ()| Ok(Vec::new()));
+    for (stored, is_refused) in [
+        (r#"[{"cents": 4200, "rate": 1, "items": []}]"#, true),
+        (
+            r#"[{"price": 4200, "rate": 1, "items": [], "removed": 1}]"#,
+            false,
+        ),
+        (r#"[{"amount_cents": 4200}]"#, false),
+    ] {
+        let request = take_over(stored);
+        for is_first in [true, false] {
+            let claim = f.claim(&request).await;
+            let work = || {
+                assert!(is_first, "{stored}: it ran again");
+                Vec::<Cart>::new()
+            };
+            let recover = async |_| Err::<_, BoxError>("unused".into());
+            let call = claim
+                .call_once(&pool, "call", async |_| Ok(work()), recover)
+                .await;
+            let tx = db.transaction().await.unwrap();
+            let write = claim
+                .once(&tx, "write", async |_| Ok::<_, EffectError>(work()))
+                .await;
+            tx.commit().await.unwrap();
+            let run = function.run(&claim, &pool, ()).await;
+            let refusals = [call.is_err(), write.is_err(), run.is_err()];
+            assert_eq!(refusals, [is_refused && !is_first; 3], "{stored}");
+            claim.abandon(Effect::Unknown, "").await.unwrap().unwrap();
+            let change = format!("UPDATE claimlock_effects SET result = '{stored}'");
+            db.batch_execute(&change).await.unwrap();
         }
     }
 }

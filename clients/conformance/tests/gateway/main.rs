@@ -7,7 +7,7 @@ mod support;
 mod timeouts;
 mod webhooks;
 
-use claimlock_client::{Attempt, Client, Request};
+use claimlock_client::{Attempt, Client, Policy, Request};
 use nix::sys::signal::Signal;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
@@ -218,6 +218,7 @@ async fn credential_and_shared_scopes() {
         stack.forward(&keyed("k")).await;
         let client = Client::connect_lazily(format!("http://{}", stack.server.grpc())).unwrap();
         let same = Request::new("k")
+            .on_lease_over(Policy::TakeOver)
             .scope(scope)
             .operation("POST /charges")
             .body(b"tea".into());

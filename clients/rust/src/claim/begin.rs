@@ -4,12 +4,14 @@ use super::settle::abandon;
 use crate::pending_grant::{PendingGrant, WaitBudget, is_stale};
 use crate::proto::claim_response::Outcome;
 use crate::proto::{self, AbandonEffect};
+use crate::request::without_credentials;
 use crate::{Claim, Client, Failure, Loss, Request, time};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The outcome of [`Client::begin`].
 #[derive(Debug)]
+#[must_use = "the claim may have been refused, and dropping a granted one abandons it"]
 #[expect(
     clippy::large_enum_variant,
     reason = "short-lived; boxing would add an allocation to the common case"
@@ -34,8 +36,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the request is rejected or times out. Any undelivered grant is abandoned in the
-    /// background, unless [`Request::token`] was set.
+    /// Fails if the request has no policy, is rejected or times out. Any undelivered grant is
+    /// abandoned in the background, unless [`Request::token`] was set.
     pub async fn begin(&self, request: &Request) -> Result<Attempt, Failure> {
         self.begin_with(request, |_| {}).await
     }
@@ -50,6 +52,7 @@ impl Client {
         request: &Request,
         mut on_wait: impl FnMut(&proto::InFlight) + Send,
     ) -> Result<Attempt, Failure> {
+        request.check()?;
         let mut message = request.message.clone();
         if message.holder.is_empty() {
             message.holder = crate::internal::default_holder();
@@ -108,7 +111,10 @@ impl Client {
                     continue;
                 }
                 Some(Outcome::InFlight(in_flight)) => Attempt::InFlight(in_flight),
-                Some(Outcome::Replay(replay)) => Attempt::Replay(replay),
+                Some(Outcome::Replay(mut replay)) => {
+                    replay.response = replay.response.map(without_credentials);
+                    Attempt::Replay(replay)
+                }
                 Some(Outcome::Mismatch(mismatch)) => Attempt::Mismatch(mismatch),
                 Some(Outcome::Uncertain(uncertain)) => Attempt::Uncertain(uncertain),
                 Some(Outcome::Lost(lost)) => Attempt::Lost(lost.into()),

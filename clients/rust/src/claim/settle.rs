@@ -4,6 +4,7 @@ use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::effects::progress::Unresolved;
 use crate::pending_grant::DEFAULT_LEASE;
 use crate::proto::{self, AbandonEffect};
+use crate::request::without_credentials;
 use crate::{Claim, Client, Completion, Effect, Failure, FailureKind, Loss, Response, time};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -66,7 +67,7 @@ impl Claim {
             scope: self.message.scope.clone(),
             key: self.message.key.clone(),
             claim_token: self.granted.claim_token.clone(),
-            response: completion.response.map(Into::into),
+            response: completion.response.map(|it| without_credentials(it.into())),
             retention: completion.retention.map(time::to_wire),
             response_retention: completion.response_retention.map(time::to_wire),
             receipt: self.granted.receipt.clone(),

@@ -1,6 +1,7 @@
 //! The interface to a database driver, and the errors of Claimlock's statements.
 
 use super::{DatabaseError, EffectError};
+use crate::escape::escaped;
 use crate::{Loss, LossReason, time};
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -118,10 +119,10 @@ struct Starvation(Duration);
 
 pub(super) fn log_notices(reply: &Value) {
     if let Some(warning) = reply["warning"].as_str() {
-        tracing::warn!("{warning}");
+        tracing::warn!("{}", escaped(warning));
     }
     if let Some(error) = reply["error"].as_str() {
-        tracing::error!("{error}");
+        tracing::error!("{}", escaped(error));
     }
 }
 

@@ -5,6 +5,7 @@ use super::executor::{SCHEMA_VERSION, millis_or};
 use super::late::LateWrites;
 use super::progress::Progress;
 use super::span::Outcome;
+use super::stored::Refuse;
 use crate::Claim;
 use crate::internal::ids::hex;
 use crate::pending_grant::DEFAULT_LEASE;
@@ -25,8 +26,8 @@ pub(super) struct Owner {
     /// The JSON object from which each step builds the first parameter of its statements.
     pub(super) arguments: Value,
     pub(super) late_writes: LateWrites,
-    /// See [`Resumable::strict`](super::Resumable::strict).
-    pub(super) is_strict: bool,
+    /// Applies to the stored results of its steps.
+    pub(super) refuse: Refuse,
     /// Shared by a run and its steps. It is set while the latest step has failed.
     failure: Option<Arc<Mutex<Option<Failure>>>>,
     /// `None` for a resumer, which has no claim.
@@ -54,7 +55,7 @@ impl Owner {
                 "retention_ms": millis_or(claim.message().retention, DEFAULT_RETENTION),
             }),
             late_writes: claim.client.shared.late_writes.clone(),
-            is_strict: false,
+            refuse: Refuse::Renames,
             failure: None,
             progress: Some(claim.progress.clone()),
         })
@@ -68,7 +69,7 @@ impl Owner {
             identity: (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?,
             arguments: arguments.clone(),
             late_writes: late_writes.clone(),
-            is_strict: false,
+            refuse: Refuse::Renames,
             failure: None,
             progress: None,
         })
@@ -84,9 +85,9 @@ impl Owner {
     }
 
     /// The owner of one run of a function.
-    pub(super) fn for_run(self, is_strict: bool) -> Self {
+    pub(super) fn for_run(self, refuse: Refuse) -> Self {
         Self {
-            is_strict,
+            refuse,
             failure: Some(Arc::default()),
             ..self
         }

@@ -7,7 +7,7 @@ use super::pool::Limited;
 use super::run::{Steps, Store};
 use super::span::{self, Outcome};
 use super::step::{Running, parse_reply};
-use super::stored::{encode, restore};
+use super::stored::{Refuse, encode, restore};
 use super::{BoxError, EffectError, Executor};
 use crate::Claim;
 use crate::internal::ids;
@@ -24,6 +24,8 @@ const OPEN: &str = "SELECT claimlock_open($1, $2)";
 const CLOSE: &str = "SELECT claimlock_close($1, $2, $3)";
 const FAIL: &str = "SELECT claimlock_fail($1)";
 const TAKE: &str = "claimlock_take($1)";
+/// A function that began with a lower version may never have been checked, and must still finish.
+const STRICT_SINCE_VERSION: u64 = 4;
 
 pub(super) const INPUT: &str = "the function's input";
 pub(super) const OUTPUT: &str = "the function's result";
@@ -56,12 +58,16 @@ type Link = dyn Fn(&Span, &str) + Send + Sync;
 ///
 /// **A resumer never starts the first step, and does start every later one**, so a direct charge must
 /// be the first. Return a decline as a result `T`: an error means "try again".
+///
+/// A run fails before its next step if decoding the input or a step's result would lose or change a
+/// stored member, as after a field is renamed. The function then stays unfinished.
 pub struct Resumable<I, T, E = BoxError> {
     pub(super) name: String,
     function: Box<Function<I, T, E>>,
     pub(super) delay: Duration,
     give_up_after: Duration,
-    is_strict: bool,
+    /// `None` for the default, which depends on the value.
+    refuse: Option<Refuse>,
     link: Option<Box<Link>>,
     /// A resumer's. Those of `run` belong to the claim's client.
     pub(super) late_writes: LateWrites,
@@ -99,7 +105,7 @@ where
             function: Box::new(move |steps, input| function(steps, input).boxed()),
             delay: Duration::from_secs(60),
             give_up_after: Duration::from_secs(72 * 3600),
-            is_strict: false,
+            refuse: None,
             link: None,
             late_writes: LateWrites::default(),
         }
@@ -128,12 +134,19 @@ where
         self
     }
 
-    /// Fails a run before its next step if decoding the input or a result would lose or change a
-    /// stored member, as after a field is renamed. The function then stays unfinished. By default,
-    /// that only logs a warning.
+    /// Applies the default check to two more values, of which only a rename is otherwise refused: the
+    /// result of a finished function, and what a resumer reads of a function that 0.7.0 began.
     #[must_use]
     pub fn strict(mut self) -> Self {
-        self.is_strict = true;
+        self.refuse = Some(Refuse::Changes);
+        self
+    }
+
+    /// Only logs a warning if decoding loses or changes a stored member, so **a renamed field
+    /// continues with its default value**.
+    #[must_use]
+    pub fn lenient(mut self) -> Self {
+        self.refuse = Some(Refuse::Nothing);
         self
     }
 
@@ -161,7 +174,7 @@ where
         database: &impl Executor,
         input: I,
     ) -> Result<T, E> {
-        let owner = Owner::of(claim.claimlock_use())?.for_run(self.is_strict);
+        let owner = Owner::of(claim.claimlock_use())?.for_run(self.refuse_or(Refuse::Renames));
         let reference = ids::reference(&owner.identity, &self.step_name());
         let span = span::start("run", &self.name, &reference);
         let current = claim.claimlock_use().client.trace_context.as_ref();
@@ -207,7 +220,7 @@ where
         }
         step.owner.mark_worked();
         step.mark_pending();
-        let failure = match self.perform(step, database, &opened).await {
+        let failure = match self.perform(step, database, &opened, Refuse::Changes).await {
             Ok(result) => return Ok(Ok((result, "ran"))),
             Err(failure) => failure,
         };
@@ -277,9 +290,13 @@ where
             return false;
         };
         let (owner, span) = (
-            owner.for_run(self.is_strict),
+            owner.for_run(self.refuse_or(Refuse::Renames)),
             span::start("resume", function, reference),
         );
+        let default = match taken["step"]["version"].as_u64() {
+            Some(..STRICT_SINCE_VERSION) => Refuse::Renames,
+            _ => Refuse::Changes,
+        };
         let run = AssertUnwindSafe(async {
             if let Some((link, traceparent)) = self
                 .link
@@ -290,7 +307,7 @@ where
             }
             let step = self.start(&owner);
             let result = self
-                .perform(&step, database, taken)
+                .perform(&step, database, taken, default)
                 .instrument(span.clone())
                 .await;
             result.map(drop).map_err(Into::<BoxError>::into)
@@ -350,6 +367,10 @@ where
         Running::start(owner, self.step_name().into(), None)
     }
 
+    fn refuse_or(&self, default: Refuse) -> Refuse {
+        self.refuse.unwrap_or(default)
+    }
+
     fn step_name(&self) -> String {
         format!("resumable:{}", self.name)
     }
@@ -360,8 +381,10 @@ where
         step: &Running<'_>,
         database: &impl Executor,
         reply: &Value,
+        default: Refuse,
     ) -> Result<T, E> {
-        let owner = step.owner.with([("resumable", json!(step.reference))]);
+        let mut owner = step.owner.with([("resumable", json!(step.reference))]);
+        owner.refuse = self.refuse_or(default);
         let input = reply["input"].as_str().unwrap_or_default();
         let (result, done) = self.call(Store::Database(owner.clone()), input).await?;
         let owner = owner.with([("done", json!(done))]);
@@ -371,10 +394,14 @@ where
 
     /// Returns the result as JSON, and the steps' names.
     pub(super) async fn call(&self, store: Store, input: &str) -> Result<(String, Vec<String>), E> {
+        let refuse = match &store {
+            Store::Database(owner) => owner.refuse,
+            Store::Memory(_) => self.refuse_or(Refuse::Changes),
+        };
         let steps = Steps::new(store);
         let run = steps.0.clone();
         let _ending = run.ended.clone().drop_guard();
-        let input = restore(INPUT, input, self.is_strict)?;
+        let input = restore(INPUT, input, refuse)?;
         let result = (self.function)(steps, input).await?;
         let done = run.end()?;
         Ok((encode(OUTPUT, result)?.0, done))

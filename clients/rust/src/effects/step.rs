@@ -4,7 +4,7 @@ use super::executor::{classify, log_notices, millis};
 use super::owner::Owner;
 use super::progress::Use;
 use super::span::{self, Outcome};
-use super::stored::{encode, restore};
+use super::stored::{Refuse, encode, restore};
 use super::{BoxError, DatabaseError, EffectError, Executor, RETRY_AFTER, Transaction};
 use crate::Claim;
 use crate::internal::ids;
@@ -232,9 +232,9 @@ impl<'a> Running<'a> {
             Ok(result) => encode(RESULT, result)?,
             Err(error) => return Ok(Err(error)),
         };
-        if self.owner.is_strict {
+        if self.owner.refuse == Refuse::Changes {
             // Otherwise only a replay would fail.
-            restore::<T>(RESULT, &text, true)?;
+            restore::<T>(RESULT, &text, Refuse::Changes)?;
         }
         self.query(transaction, FINISH, &[&text, ""]).await?;
         Ok(Ok((result, "ran")))
@@ -259,7 +259,7 @@ impl<'a> Running<'a> {
     ) -> Result<T, EffectError> {
         let what = format!("the stored result of step {}", self.reference);
         let text = reply["result"].as_str().unwrap_or_default();
-        restore(&what, text, self.owner.is_strict)
+        restore(&what, text, self.owner.refuse)
     }
 
     pub(super) async fn query(

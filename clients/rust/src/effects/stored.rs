@@ -21,32 +21,28 @@ pub(super) fn decode<T: DeserializeOwned>(what: &str, text: &str) -> Result<T, E
     })
 }
 
-/// Decodes `text`. If that loses or changes a member, it fails in strict mode, and otherwise warns.
+/// The differences between a value and its stored JSON that are refused. The others are logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Refuse {
+    /// Any member that is lost or changed.
+    Changes,
+    /// A member that is lost, if the same object lacks one that the type declares.
+    Renames,
+    Nothing,
+}
+
+/// Decodes `text`, and compares the value with it.
 pub(super) fn restore<T: Serialize + DeserializeOwned>(
     what: &str,
     text: &str,
-    is_strict: bool,
+    refuse: Refuse,
 ) -> Result<T, EffectError> {
     let value = decode(what, text)?;
-    if let Some(member) = changed_member(text, &value) {
-        let type_name = std::any::type_name::<T>();
-        let message =
-            format!("{what} has the member {member:?}, which {type_name} loses or changes");
-        if is_strict {
-            return Err(EffectError::Usage(format!(
-                "{message}: the code must read every member that it or an older version stores"
-            )));
-        }
-        tracing::warn!("{message}; a strict Resumable refuses this");
-    }
-    Ok(value)
-}
-
-/// Returns a JSON Pointer. Members that only `T` has are ignored, so that optional ones can be added.
-fn changed_member<T: Serialize + DeserializeOwned>(text: &str, value: &T) -> Option<String> {
-    let again = serde_json::to_string(value).ok().filter(|it| it != text)?;
-    let stored: Value = serde_json::from_str(text).ok()?;
-    let kept: Value = serde_json::from_str(&again).ok()?;
+    let again = serde_json::to_string(&value).ok().filter(|it| it != text);
+    let parse = |text: &str| serde_json::from_str::<Value>(text).ok();
+    let Some((stored, kept)) = again.and_then(|again| parse(text).zip(parse(&again))) else {
+        return Ok(value);
+    };
     // A member on which the outcome depends has been read, for example through an alias.
     let is_read = |parent: &str, name: &str| {
         let mut without = stored.clone();
@@ -54,7 +50,27 @@ fn changed_member<T: Serialize + DeserializeOwned>(text: &str, value: &T) -> Opt
         let other = round_trip::<T>(&without.to_string());
         other.is_none_or(|other| differs(&kept, &other, &round_trip::<T>(text).unwrap_or_default()))
     };
-    changed(&stored, &kept, "", &is_read)
+    let Some(member) = changed(&stored, &kept, "", &is_read) else {
+        return Ok(value);
+    };
+    let describe = |member: &str| {
+        let type_name = std::any::type_name::<T>();
+        format!("{what} has the member {member:?}, which {type_name} loses or changes")
+    };
+    let refused = match refuse {
+        Refuse::Changes => Some(member.clone()),
+        Refuse::Renames => renamed(&stored, &kept, "", &is_read),
+        Refuse::Nothing => None,
+    };
+    if let Some(member) = refused {
+        return Err(EffectError::Usage(format!(
+            "{}: the code must read every member that it or an older version stores; after a \
+             rename, add #[serde(alias = \"OLD_NAME\")]",
+            describe(&member)
+        )));
+    }
+    tracing::warn!("{}", describe(&member));
+    Ok(value)
 }
 
 fn round_trip<T: Serialize + DeserializeOwned>(text: &str) -> Option<Value> {
@@ -78,6 +94,41 @@ fn differs(value: &Value, other: &Value, repeated: &Value) -> bool {
     }
 }
 
+fn pointer(parent: &str, name: &str) -> String {
+    format!("{parent}/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
+/// Returns the JSON Pointer of a lost member, in an object where another member has got its default.
+fn renamed(
+    stored: &Value,
+    kept: &Value,
+    path: &str,
+    is_read: &dyn Fn(&str, &str) -> bool,
+) -> Option<String> {
+    match (stored, kept) {
+        (Value::Object(stored), Value::Object(kept)) => {
+            let absent = stored.iter().filter(|(name, _)| !kept.contains_key(*name));
+            let (aliased, lost): (Vec<_>, Vec<_>) =
+                absent.partition(|(name, _)| is_read(path, name));
+            let added = kept.keys().filter(|name| !stored.contains_key(*name));
+            match lost.iter().find(|(_, member)| !is_omittable(member)) {
+                Some((name, _)) if added.count() > aliased.len() => Some(pointer(path, name)),
+                _ => stored.iter().find_map(|(name, member)| {
+                    renamed(member, kept.get(name)?, &pointer(path, name), is_read)
+                }),
+            }
+        }
+        (Value::Array(stored), Value::Array(kept)) => {
+            let mut items = stored.iter().zip(kept).enumerate();
+            items.find_map(|(at, (item, kept))| {
+                renamed(item, kept, &format!("{path}/{at}"), is_read)
+            })
+        }
+        _ => None,
+    }
+}
+
+/// Returns a JSON Pointer. Members that only `kept` has are ignored, so that optional ones can be added.
 fn changed(
     stored: &Value,
     kept: &Value,
@@ -86,7 +137,7 @@ fn changed(
 ) -> Option<String> {
     match (stored, kept) {
         (Value::Object(stored), Value::Object(kept)) => stored.iter().find_map(|(name, member)| {
-            let own = format!("{path}/{}", name.replace('~', "~0").replace('/', "~1"));
+            let own = pointer(path, name);
             match kept.get(name) {
                 Some(kept) => changed(member, kept, &own, is_read),
                 None => (!is_omittable(member) && !is_read(path, name)).then_some(own),

@@ -15,6 +15,7 @@ use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DEFAULT_VERSIONS, DigitallySignedStruct, Error,
     RootCertStore, SignatureScheme, SupportedProtocolVersion, WantsVerifier,
 };
+use std::net::IpAddr;
 use std::sync::Arc;
 use x509_cert::TbsCertificate;
 use x509_cert::der::Decode as _;
@@ -25,6 +26,17 @@ const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 /// The extended key usage of a client certificate.
 pub const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+
+/// Whether requests to `url` leave this host unencrypted.
+#[must_use]
+pub fn is_exposed(url: &http::Uri) -> bool {
+    let host = url.host().unwrap_or_default();
+    let is_local = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => address.to_canonical().is_loopback() || address.is_unspecified(),
+        Err(_) => host.eq_ignore_ascii_case("localhost"),
+    };
+    !is_local && url.scheme_str() == Some("http")
+}
 
 /// The cryptography of all TLS connections.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange")]

@@ -96,7 +96,12 @@ impl Claimed {
     }
 
     /// See [`Claim::downstream_key`]. Implies [`Self::set_possible_effect`].
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the client's tenant is configured.
     #[must_use]
+    #[track_caller]
     pub fn downstream_key(&self, name: &str) -> String {
         self.set_possible_effect();
         self.0.claim.downstream_key(name)

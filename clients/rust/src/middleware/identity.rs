@@ -3,6 +3,7 @@
 
 use super::IDEMPOTENCY_KEY;
 use super::problem::{KEY_MALFORMED, KEY_MISSING, MISCONFIGURED, Problem};
+use crate::internal::is_placeholder;
 use crate::proto::claim_request::Request as Content;
 use axum::body::Bytes;
 use axum::extract::OriginalUri;
@@ -25,13 +26,6 @@ static QUOTED_KEY: LazyLock<Regex> = LazyLock::new(|| {
     regex(&format!(
         r#"^"({text})"(?:; *[a-z*][a-z\d_.*-]*(?:=(?:{value}))?)*$"#
     ))
-});
-
-/// A missing user or a whole user object that was converted to a string.
-pub(super) static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
-    regex(
-        r"^(?:\s*|None|null|undefined|NaN|<nil>|AnonymousUser)$|\[object [^\[\]]+\]|<[^<]* at 0x[[:xdigit:]]+>",
-    )
 });
 
 pub(super) fn regex(pattern: &str) -> Regex {
@@ -67,7 +61,7 @@ pub(super) fn key(headers: &HeaderMap) -> Result<String, Problem> {
 pub(super) fn scope(user: Option<String>) -> Result<String, Problem> {
     let is_printable = |byte| matches!(byte, b' '..=b'~');
     match user {
-        Some(user) if !PLACEHOLDER.is_match(user.as_bytes()) => Ok(
+        Some(user) if !is_placeholder(&user) => Ok(
             match user.bytes().all(is_printable) && !user.starts_with(HASHED_SCOPE) {
                 true => user,
                 false => format!("{HASHED_SCOPE}{}", hex_digest(&user)),

@@ -6,6 +6,7 @@ use super::host::{self, Host};
 use super::problem::{OTHER_HOST, Problem, RESPONSE_GONE, UNAVAILABLE};
 use crate::internal::headers::{remove_hop_by_hop, remove_if, tokens};
 use crate::proto;
+use crate::request::is_credential;
 use axum::body::{Body, Bytes};
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, ETAG, VARY};
@@ -20,10 +21,7 @@ const MAX_DECODED: usize = 32 << 20;
 fn keep_replayable(headers: &mut HeaderMap) {
     remove_hop_by_hop(headers);
     remove_if(headers, |name| {
-        matches!(
-            name,
-            "content-length" | "date" | "set-cookie" | REPLAYED | host::DIGEST
-        )
+        is_credential(name) || matches!(name, "content-length" | "date" | REPLAYED | host::DIGEST)
     });
 }
 

@@ -10,6 +10,7 @@ use super::execution::{abandon, abandon_unresolved, fill, resume, subject};
 use super::identity::{self, HASHED_SCOPE, MAX_NAME, hex_digest};
 use super::problem::{EVENT_ID_MISSING, LOST, MISCONFIGURED, NOT_STORED, Problem};
 use super::{Claimed, IdempotencyLayer, stored, uploads};
+use crate::internal::is_placeholder;
 use crate::{Claim, Completion, Failure, Policy, proto};
 use axum::body::{Body, Bytes};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, request};
@@ -109,7 +110,7 @@ impl Webhook {
     ) -> Result<(Option<Verdict>, Bytes), Problem> {
         let body = uploads::read(layer, body).await?;
         let id = (self.event_id)(&head.headers, &body);
-        let Some(id) = id.filter(|id| !IdempotencyLayer::is_placeholder(id)) else {
+        let Some(id) = id.filter(|id| !is_placeholder(id)) else {
             let cause = "a delivery has no event ID; check the route's event-id option";
             if layer.key_required {
                 return Err(EVENT_ID_MISSING.caused_by(cause));

@@ -1,5 +1,6 @@
 //! A throwaway server for an application's tests.
 
+use crate::{BadSettings, Client, Settings};
 use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -60,7 +61,20 @@ impl TestServer {
         Ok(server)
     }
 
-    /// The URL for [`Client::connect_lazily`](crate::Client::connect_lazily).
+    /// Creates a client of this server's default tenant, whatever `CLAIMLOCK_TENANT` says.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::new`].
+    pub fn client(&self) -> Result<Client, BadSettings> {
+        Client::new(Settings {
+            endpoint: self.endpoint.clone(),
+            allow_empty_tenant: true,
+            ..Settings::default()
+        })
+    }
+
+    /// The URL for [`Settings::endpoint`].
     #[must_use]
     pub fn endpoint(&self) -> &str {
         &self.endpoint

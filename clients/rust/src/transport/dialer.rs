@@ -2,7 +2,8 @@
 
 use super::sender::Sender;
 use super::tls::{Tls, TlsFiles};
-use crate::{BadSettings, Settings};
+use crate::internal::tls::is_exposed;
+use crate::{BadSettings, Settings, environment};
 use http::Uri;
 use std::error::Error;
 use std::io;
@@ -48,6 +49,7 @@ impl Dialer {
         let endpoints = endpoints.filter(is_valid);
         let endpoints =
             endpoints.ok_or_else(|| BadSettings::Endpoint(settings.endpoint.clone()))?;
+        refuse_plaintext(&endpoints, settings, &files)?;
         let names: Vec<_> = endpoints.iter().map(Uri::to_string).collect();
         let names: Vec<_> = names.iter().map(|url| url.trim_end_matches('/')).collect();
         Ok(Self {
@@ -123,6 +125,29 @@ impl Dialer {
         addresses.sort_unstable();
         addresses.dedup();
         Ok(addresses)
+    }
+}
+
+/// A token would be readable on the network, and a certificate shows that TLS was intended.
+fn refuse_plaintext(
+    endpoints: &[Uri],
+    settings: &Settings,
+    files: &TlsFiles,
+) -> Result<(), BadSettings> {
+    let has_pem = settings.ca_pem.is_some() || settings.identity_pem.is_some();
+    let what = if settings.has_credential() {
+        "a token"
+    } else if has_pem || files.ca.is_some() || files.identity.is_some() {
+        "a TLS file"
+    } else {
+        return Ok(());
+    };
+    match endpoints.iter().find(|url| is_exposed(url)) {
+        Some(url) if !settings.insecure.unwrap_or_else(environment::is_insecure) => {
+            let host = url.host().unwrap_or_default().to_owned();
+            Err(BadSettings::Plaintext { what, host })
+        }
+        _ => Ok(()),
     }
 }
 

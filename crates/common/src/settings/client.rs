@@ -1,12 +1,12 @@
 //! Settings of the subcommands that call a server.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use claimlock_client::{Client, Settings, TlsFiles};
+use claimlock_client::internal::tls::is_exposed;
+use claimlock_client::{BadSettings, Client, Settings, TlsFiles};
 use clap::Args;
 use http::Uri;
 
@@ -128,14 +128,6 @@ impl ClientSettings {
             call_timeout,
             traceparent,
         } = self;
-        let has_token = credential.is_some() || credential_file.is_some();
-        if !insecure && (has_token || ca_pem.is_some() || identity_pem.is_some()) {
-            let what = if has_token { "a token" } else { "a TLS file" };
-            let mut urls = endpoint
-                .split(',')
-                .filter_map(|url| url.trim().parse().ok());
-            urls.try_for_each(|url| refuse_plaintext(&url, what))?;
-        }
         let files = TlsFiles {
             ca: ca_file,
             identity: identity_files,
@@ -143,33 +135,37 @@ impl ClientSettings {
         let settings = Settings {
             endpoint,
             tenant,
+            // The variable was read, and a flag or a cross-tenant command can override it.
+            allow_empty_tenant: true,
             credential,
             credential_file,
             ca_pem,
             identity_pem,
+            insecure: Some(insecure),
             call_timeout,
             traceparent,
             pipeline: false,
         };
-        Client::with_tls_files(settings, files)
-            .map_err(|error| SettingsError::new(error.to_string()))
+        Client::with_tls_files(settings, files).map_err(|error| match error {
+            BadSettings::Plaintext { what, host } => plaintext_error(what, &host),
+            error => SettingsError::new(error.to_string()),
+        })
     }
 }
 
 /// Fails for an `http://` URL of another host. `what` shows that the caller needs TLS.
 pub fn refuse_plaintext(url: &Uri, what: &str) -> Result<(), SettingsError> {
-    let host = url.host().unwrap_or_default();
-    let is_local = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-        Ok(address) => address.to_canonical().is_loopback() || address.is_unspecified(),
-        Err(_) => host.eq_ignore_ascii_case("localhost"),
-    };
-    if is_local || url.scheme_str() != Some("http") {
-        return Ok(());
+    match is_exposed(url) {
+        true => Err(plaintext_error(what, url.host().unwrap_or_default())),
+        false => Ok(()),
     }
-    Err(SettingsError::new(format!(
+}
+
+fn plaintext_error(what: &str, host: &str) -> SettingsError {
+    SettingsError::new(format!(
         "{what} is set, but http://{host} is not encrypted and not a loopback address; use \
          https://, or set --insecure (CLAIMLOCK_INSECURE=true) if the network protects the traffic"
-    )))
+    ))
 }
 
 impl fmt::Debug for ClientSettings {

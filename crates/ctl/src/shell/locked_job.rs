@@ -69,14 +69,11 @@ impl LockedJob {
     }
 
     pub(super) fn lock(&self, resource: &str) -> Lock {
-        let lock = Lock::new(resource)
+        Lock::new(resource)
             .holder(self.holder.clone().unwrap_or_default())
             .lease(self.lease())
-            .end_on_close(self.end_on_close);
-        match self.lock_delay() {
-            Duration::ZERO => lock,
-            delay => lock.lock_delay(delay),
-        }
+            .end_on_close(self.end_on_close)
+            .lock_delay(self.lock_delay())
     }
 
     /// Runs the job and releases `locks`, those of NAME and `also`. Also returns the error for a lost lock.

@@ -175,7 +175,7 @@ impl Once {
     async fn attempt(&self, client: &Client) -> Result<Attempt, Error> {
         let operation = self.operation.clone();
         let mut request = Request::new(&self.key)
-            .scope(&self.scope)
+            .unchecked_scope(&self.scope)
             .operation(operation.unwrap_or_else(|| self.command.name()))
             .holder(
                 self.holder

@@ -37,6 +37,7 @@ async fn ids_are_what_clients_send() {
             let settings = Settings {
                 endpoint: format!("http://{}", f.service.grpc),
                 tenant: tenant.to_owned(),
+                allow_empty_tenant: true,
                 credential: Some(token.clone()),
                 ..Default::default()
             };

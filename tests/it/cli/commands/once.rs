@@ -132,6 +132,7 @@ async fn arguments_are_the_fingerprint() {
         ("once k -- echo", 65, ""),
         ("once k --ignore-arguments -- printf x", 65, ""),
         ("once k --scope other -- echo c", 0, "c\n"),
+        ("once k --scope None -- echo c", 0, "c\n"),
         ("once loose --ignore-arguments -- echo a", 0, "a\n"),
         ("once loose --ignore-arguments -- echo b", 0, "a\n"),
     ] {

@@ -63,7 +63,7 @@ impl Driver {
         });
     }
 
-    /// Drops all claims and locks, and waits until they are abandoned or released.
+    /// Cancels running work, and waits until its claims and locks are abandoned or released.
     pub(crate) async fn close(&self, limit: Duration) {
         self.handles.clear();
         self.shutdown.cancel();
@@ -84,7 +84,7 @@ impl Driver {
             "idempotent" => self.idempotent(arguments).await,
             "tryLock" | "lock" => self.lock(arguments).await,
             "adopt" => match self.client.adopt_lock(arguments.text("ticket")?).await {
-                Ok(Ok(lock)) => self.acquired(lock, arguments, true),
+                Ok(Ok(lock)) => self.acquired(lock, arguments),
                 Ok(Err(loss)) => Ok(lost(&loss)),
                 Err(failure) => Err(errors::failure(&failure)),
             },
@@ -221,7 +221,7 @@ impl Driver {
 
     async fn lock(self: &Arc<Self>, arguments: Arguments<'_>) -> Reply {
         match self.client(arguments).acquire(&arguments.lock()?).await {
-            Ok(Acquisition::Acquired(lock)) => self.acquired(lock, arguments, arguments.is_fixed()),
+            Ok(Acquisition::Acquired(lock)) => self.acquired(lock, arguments),
             Ok(Acquisition::Held(held)) => {
                 let result = wire::to_value("LockHeld", &held);
                 Ok(json!({
@@ -235,7 +235,7 @@ impl Driver {
         }
     }
 
-    fn acquired(&self, lock: HeldLock, arguments: Arguments<'_>, is_fixed: bool) -> Reply {
+    fn acquired(&self, lock: HeldLock, arguments: Arguments<'_>) -> Reply {
         let result = json!({
             "outcome": "acquired",
             "token": lock.token(),
@@ -243,7 +243,7 @@ impl Driver {
         });
         let (handle, actions) = Handle::for_lock(&lock);
         self.handles.insert(arguments.text("as")?, handle);
-        self.tasks.spawn(hold_lock(lock, actions, is_fixed));
+        self.tasks.spawn(hold_lock(lock, actions));
         Ok(result)
     }
 
@@ -308,7 +308,9 @@ impl Driver {
 
 /// Serves actions until the claim is abandoned or its handle is dropped.
 async fn hold_claim(mut claim: Claim, mut actions: Actions) {
+    let mut has_result = false;
     while let Some((action, reply)) = actions.recv().await {
+        has_result |= matches!(action, Action::Complete { .. });
         let result = match action {
             Action::Complete {
                 response,
@@ -337,6 +339,10 @@ async fn hold_claim(mut claim: Claim, mut actions: Actions) {
             action => while_held(&claim, action).await,
         };
         let _ = reply.send(result);
+    }
+    // Otherwise dropping the claim retries a failed Complete.
+    if !has_result {
+        hold_until_exit(claim);
     }
 }
 
@@ -367,12 +373,15 @@ async fn work_on(claim: &Claim, mut actions: Actions) -> Result<Response, WorkEr
 async fn while_held(claim: &Claim, action: Action) -> Reply {
     match action {
         Action::Checkpoint(data) => lease_reply("saved", claim.save_checkpoint(data).await),
-        Action::DownstreamKey(name) => Ok(json!({"key": claim.downstream_key(&name)})),
+        Action::DownstreamKey(name) => match claim.try_downstream_key(&name) {
+            Ok(key) => Ok(json!({"key": key})),
+            Err(error) => Err(invalid(&error.to_string())),
+        },
         _ => Err(invalid("not supported for this claim")),
     }
 }
 
-async fn hold_lock(lock: HeldLock, mut actions: Actions, is_fixed: bool) {
+async fn hold_lock(lock: HeldLock, mut actions: Actions) {
     while let Some((action, reply)) = actions.recv().await {
         let result = match action {
             Action::Renew(lease) => reply_with(
@@ -396,9 +405,12 @@ async fn hold_lock(lock: HeldLock, mut actions: Actions, is_fixed: bool) {
         };
         let _ = reply.send(result);
     }
-    if is_fixed {
-        lock.leave();
-    }
+    hold_until_exit(lock);
+}
+
+/// Like an application that exits while another thread still uses the guard. Dropping it would release it.
+fn hold_until_exit<T>(guard: T) {
+    std::mem::forget(guard);
 }
 
 fn lease_reply(outcome: &str, reply: Result<Result<(), Loss>, Failure>) -> Reply {
@@ -533,6 +545,7 @@ impl<'a> Arguments<'a> {
             let duration = || self.duration(name).unwrap_or_default();
             let bytes = || self.bytes(name).map(Option::unwrap_or_default);
             request = match name.as_str() {
+                "scope" if value.is_null() => return Err(invalid("a scope cannot be null")),
                 "scope" => request.scope(text()),
                 "operation" => request.operation(text()),
                 "json" => request.json(text().as_bytes().to_vec()),
@@ -543,7 +556,7 @@ impl<'a> Arguments<'a> {
                 "leaseMs" => request.lease(duration()),
                 "retentionMs" => request.retention(duration()),
                 "waitMs" => request.wait(duration()),
-                "onLeaseOver" => request.on_lease_over(match text() {
+                "onLeaseOver" if !value.is_null() => request.on_lease_over(match text() {
                     "MARK_UNCERTAIN" => Policy::MarkUncertain,
                     _ => Policy::TakeOver,
                 }),

@@ -3,11 +3,10 @@
 mod commands;
 mod handles;
 
-use claimlock_client::{Client, Settings, TlsFiles};
+use claimlock_client::{BadSettings, Client};
 use commands::Driver;
 use serde_json::{Value, json};
 use std::io::Write as _;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +21,17 @@ async fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let _ = writeln!(std::io::stderr(), "error: {error}");
-            ExitCode::FAILURE
+            ExitCode::from(if error.is::<BadSettings>() { 2 } else { 1 })
         }
     }
 }
 
 async fn run() -> Result<(), Box<dyn std::error::Error>> {
-    let (settings, tls_files) = settings()?;
-    let limit = settings.call_timeout;
+    let mut limit = Duration::ZERO;
+    let client = Client::from_env_with(|settings| {
+        settings.pipeline = std::env::var_os("CLAIMLOCK_PIPELINE").is_some();
+        limit = settings.call_timeout;
+    })?;
     let (output, mut queued) = mpsc::channel::<Value>(OUTPUT_CAPACITY);
     let printer = tokio::spawn(async move {
         while let Some(line) = queued.recv().await {
@@ -39,7 +41,6 @@ async fn run() -> Result<(), Box<dyn std::error::Error>> {
         }
         Ok::<_, std::io::Error>(())
     });
-    let client = Client::with_tls_files(settings, tls_files)?;
     let driver = Arc::new(Driver::new(client, output.clone()));
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let mut closing = None;
@@ -58,32 +59,4 @@ async fn run() -> Result<(), Box<dyn std::error::Error>> {
     drop((output, driver));
     printer.await??;
     Ok(())
-}
-
-/// Reads the variables that every client supports.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a driver has no flags, and does not use the server's settings"
-)]
-fn settings() -> Result<(Settings, TlsFiles), Box<dyn std::error::Error>> {
-    let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let file = |name: &str| set(name).map(PathBuf::from);
-    let mut settings = Settings {
-        tenant: set("CLAIMLOCK_TENANT").unwrap_or_default(),
-        credential: set("CLAIMLOCK_CREDENTIAL"),
-        credential_file: file("CLAIMLOCK_CREDENTIAL_FILE"),
-        pipeline: set("CLAIMLOCK_PIPELINE").is_some(),
-        ..Settings::default()
-    };
-    let tls_files = TlsFiles {
-        ca: file("CLAIMLOCK_CA_FILE"),
-        identity: file("CLAIMLOCK_CLIENT_CERT_FILE").zip(file("CLAIMLOCK_CLIENT_KEY_FILE")),
-    };
-    if let Some(endpoint) = set("CLAIMLOCK_ENDPOINT") {
-        settings.endpoint = endpoint;
-    }
-    if let Some(limit) = set("CLAIMLOCK_CALL_TIMEOUT") {
-        settings.call_timeout = Duration::try_from_secs_f64(limit.parse()?)?;
-    }
-    Ok((settings, tls_files))
 }

@@ -1,6 +1,7 @@
 //! The routes without middleware, and the gateway in front of them.
 
 use crate::handlers::{self, AppState};
+use axum::middleware::from_fn;
 use axum::routing::{get, post};
 use axum::{BoxError, Router};
 use claimlock_conformance::options::sibling_binary;
@@ -65,6 +66,7 @@ pub async fn start(
                 .delete(handlers::create)
                 .patch(handlers::create),
         )
+        .layer(from_fn(handlers::limit))
         .route("/hooks", get(move || hooks(admin)));
     Ok((routes, announcement))
 }

@@ -4,6 +4,7 @@ use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::post;
 use claimlock_client::middleware::Claimed;
@@ -68,6 +69,14 @@ pub fn redirects() -> Router<Arc<AppState>> {
     Router::new()
         .route("/orders/", post(Redirect::temporary("/orders")))
         .route("/orders/moved", post(Redirect::permanent("/orders")))
+}
+
+/// A rate limiter or authentication, between the middleware and the handler.
+pub async fn limit(request: Request, next: Next) -> Response {
+    match header(request.headers(), "x-limit") {
+        Some(status) => status.parse::<StatusCode>().unwrap().into_response(),
+        None => next.run(request).await,
+    }
 }
 
 pub async fn read(State(state): State<Arc<AppState>>, Path(order): Path<u64>) -> impl IntoResponse {
@@ -218,6 +227,9 @@ fn render(order: u64, steps: &Steps<'_>, request: &HeaderMap, body: &[u8]) -> Re
         it.add("x-hop", 1);
         it.add("keep-alive", "timeout=7");
         it.add("proxy-authenticate", "Basic");
+    }
+    if has("credential") {
+        it.add("authorization", format!("Bearer secret-{order}"));
     }
     if has("twice") {
         it.add("link", format!(r#"</orders/{order}>; rel="self""#));

@@ -3,12 +3,13 @@
 use crate::handlers::{self, AppState};
 use axum::Router;
 use axum::extract::Request;
+use axum::handler::Handler as _;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse as _;
 use axum::routing::{any, get};
 use claimlock_client::middleware::IdempotencyLayer;
-use claimlock_client::{BadSettings, Client, Policy, Settings};
+use claimlock_client::{BadSettings, Client, Policy};
 use serde_json::json;
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -17,16 +18,8 @@ use std::time::Duration;
 use tower_http::cors::CorsLayer;
 use tower_http::timeout::TimeoutLayer;
 
-pub fn routes(
-    state: &Arc<AppState>,
-    endpoint: String,
-    call_timeout: Duration,
-) -> Result<Router<Arc<AppState>>, BadSettings> {
-    let client = Client::new(Settings {
-        endpoint,
-        call_timeout,
-        ..Settings::default()
-    })?;
+pub fn routes(state: &Arc<AppState>) -> Result<Router<Arc<AppState>>, BadSettings> {
+    let client = Client::from_env()?;
     let events = Arc::<Mutex<HashMap<&str, u64>>>::default();
     let counts = events.clone();
     let defaults = IdempotencyLayer::new(client, Policy::TakeOver, |request| {
@@ -48,7 +41,7 @@ pub fn routes(
         },
     );
 
-    let create = || any(handlers::create);
+    let create = || any(handlers::create.layer(from_fn(handlers::limit)));
     let authenticate = from_fn(async |request: Request, next: Next| {
         match request.headers().contains_key("x-user") {
             true => next.run(request).await,
@@ -72,6 +65,7 @@ pub fn routes(
     for (path, layer) in [
         ("/", layer()),
         ("/patch", layer()),
+        ("/any", layer()),
         ("/marked", layer().methods([Method::PUT, Method::DELETE])),
         ("/optional", layer().key_required(false)),
         ("/waiting", layer().wait(Duration::from_secs(5))),

@@ -29,8 +29,6 @@ struct Options {
     gateway: bool,
     #[arg(long, env = "PORT", default_value_t = 0)]
     port: u16,
-    #[arg(long, env = "CLAIMLOCK_ENDPOINT")]
-    endpoint: String,
     #[arg(long, env = "CLAIMLOCK_CALL_TIMEOUT", default_value_t = 10.0)]
     call_timeout: f64,
 }
@@ -46,7 +44,7 @@ async fn main() -> Result<(), axum::BoxError> {
     let (routes, announcement) = match options.gateway {
         true => gateway::start(options.port, address, call_timeout).await?,
         false => (
-            layer::routes(&state, options.endpoint, call_timeout)?,
+            layer::routes(&state)?,
             format!("listening on http://{address}"),
         ),
     };

@@ -16,7 +16,6 @@ pub fn checkout(shop: Arc<Shop>) -> Checkout {
     Resumable::new("checkout", move |steps, cents| {
         place_order(shop.clone(), steps, cents)
     })
-    .strict()
 }
 
 async fn place_order(shop: Arc<Shop>, steps: Steps, cents: u64) -> Result<Option<i64>, BoxError> {

@@ -1,6 +1,6 @@
 //! The commands for elections and lock groups.
 
-use super::{Arguments, Driver, invalid, lease_reply, lost};
+use super::{Arguments, Driver, hold_until_exit, invalid, lease_reply, lost};
 use crate::handles::{Action, Handle, Reply};
 use claimlock_client::proto::LockHolder;
 use claimlock_client::{LeadError, LockError};
@@ -102,7 +102,6 @@ impl Driver {
         let tokens: Map<_, _> = entries.iter().filter_map(token).collect();
         let (handle, mut actions) = Handle::new(group.lost());
         self.handles.insert(arguments.text("as")?, handle);
-        let is_fixed = arguments.is_fixed();
         self.tasks.spawn(async move {
             while let Some((action, reply)) = actions.recv().await {
                 let Action::Renew(lease) = action else {
@@ -111,9 +110,7 @@ impl Driver {
                 };
                 let _ = reply.send(lease_reply("renewed", group.renew(lease).await));
             }
-            if is_fixed {
-                group.leave();
-            }
+            hold_until_exit(group);
         });
         Ok(json!({"outcome": "acquired", "fencingTokens": tokens}))
     }
