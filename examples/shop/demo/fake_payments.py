@@ -25,6 +25,11 @@ SECURE_CARD = {"number": "4000000000003220", "exp_month": 12, "exp_year": 2099, 
 # Keep the state in memory. By default it goes to a file in /tmp, which every user and instance shares.
 store.dump_to_disk = lambda: None
 
+# The money of a failed refund returns to the shop, so its charge can be refunded again.
+Charge.amount_refunded = property(
+    lambda charge: sum(each.amount for each in charge.refunds._list if each.status == "succeeded")
+)
+
 retrieve = PaymentIntent._api_retrieve
 
 
@@ -84,6 +89,19 @@ def refund(payment_intent: str) -> Any:
     created = Refund(payment_intent=payment_intent)
     schedule_webhook(Event("charge.refunded", charge))
     return created
+
+
+def list_refunds(payment_intent: str, limit: str) -> Any:
+    return Refund._api_list_all("/v1/refunds", payment_intent=payment_intent, limit=limit)
+
+
+def fail_refund(id: str, status: str, event: str = "") -> Any:
+    """Gives the payment's successful refund this status, and sends the event, if any."""
+    [refund] = [each for each in retrieve(id).latest_charge.refunds._list if each.status == "succeeded"]
+    refund.status = status
+    if event:
+        schedule_webhook(Event(event, refund))
+    return refund
 
 
 def ledger() -> list[dict[str, Any]]:

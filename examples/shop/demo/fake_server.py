@@ -38,10 +38,12 @@ class Fake:
                 web.post("/v1/payment_intents/{id}/confirm", api_extra(self.confirm, "")),
                 web.post("/v1/payment_intents/{id}/cancel", api_extra(payments.cancel, "")),
                 web.post("/v1/refunds", api_extra(payments.refund, "")),
+                web.get("/v1/refunds", api_extra(payments.list_refunds, "")),
                 web.post("/emails", self.send_mail),
                 web.route("*", "/fake/bank/{id}", self.bank),
                 web.get("/fake/ledger", self.ledger),
                 web.post("/fake/outage", self.start_outage),
+                web.post("/fake/refunds/{id}", api_extra(payments.fail_refund, "")),
                 web.post("/fake/reset", self.reset),
                 web.post("/fake/webhooks/{id}", config_webhook),
             ]

@@ -17,6 +17,7 @@ export interface Provider {
   cancel(id: string): Promise<void>;
   /** Throws if the refund is refused, so that an operator learns of it. */
   refund(id: string, reference: string): Promise<true>;
+  countFailedRefunds(id: string): Promise<number>;
 }
 
 export interface Mailer {
@@ -104,7 +105,9 @@ export class Checkout {
       // No user has this scope, so no Idempotency-Key header can occupy the key.
       const request = { key: id, scope: "shop:payments", operation: "fulfil", lease: this.timing.lease };
       try {
-        await this.client.idempotent(request, (claim) => this.fulfilment.run(claim, this.calls, id));
+        await this.client.idempotent({ ...request, onLeaseOver: "takeOver" }, (claim) =>
+          this.fulfilment.run(claim, this.calls, id),
+        );
       } catch (error) {
         if (!isTemporary(error)) throw error;
         console.warn(`payment ${id} is unfinished, and background work will try again: ${error}`);
@@ -112,6 +115,16 @@ export class Checkout {
     }
     const { state } = await this.owned(payment.buyer, id);
     return state === "open" ? status : state;
+  }
+
+  /**
+   * Call it when a refund changes, which can be weeks later. A failure alerts, and is left to an operator.
+   * Another refund would go to the same card or account, and the cart may have been paid again, so the state stays.
+   */
+  async checkRefunds(id: string): Promise<void> {
+    if (!(await this.find("id = $1", id))) return;
+    const count = await this.provider.countFailedRefunds(id);
+    await this.pool.query("UPDATE payments SET failed_refunds = $1 WHERE id = $2 AND failed_refunds < $1", [count, id]);
   }
 
   /** Call it every `delay` ms. It replaces lost webhooks, and cancels the payments that have expired. */

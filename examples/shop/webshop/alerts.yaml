@@ -7,7 +7,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Buyers may have paid without getting an order; see the view overdue_payments and the shop's log
+          summary: Buyers may have paid without getting an order or a refund; see the view overdue_payments and the shop's log
 
       # The check runs in the process that serves the metric, so both can stop together.
       - alert: ShopPaymentsUnchecked

@@ -44,6 +44,8 @@ class Provider(Protocol):
     def refund(self, id: str, reference: str) -> Literal[True]:
         """Raises if the refund is refused, so that an operator learns of it."""
 
+    def count_failed_refunds(self, id: str) -> int: ...
+
 
 class Mailer(Protocol):
     def send_receipt(self, id: str, quote: Quote, reference: str) -> bool:
@@ -116,7 +118,9 @@ class Checkout:
             # If the claim fails, the next check must try again, however far it has backed off.
             row.filter(is_charged=False).update(is_charged=True, check_at=Least("check_at", Now()))
             # No user has this scope, so no Idempotency-Key header can occupy the key.
-            request = Request(id, scope="shop:payments", operation="fulfil", lease=self.lease)
+            request = Request(
+                id, scope="shop:payments", operation="fulfil", lease=self.lease, on_lease_over="take_over"
+            )
             try:
                 self.client.idempotent(request, lambda claim: self.fulfilment.run(claim, connection, id))
             except ClaimlockError as error:
@@ -125,6 +129,16 @@ class Checkout:
                 log.warning("payment %s is unfinished, and background work will try again: %r", id, error)
         state: str = row.get().state
         return status if state == "open" else state
+
+    def check_refunds(self, id: str) -> None:
+        """Call it when a refund changes, which can be weeks later. A failure alerts, and is left to an operator.
+
+        Another refund would go to the same card or account, and the cart may have been paid again, so the state stays.
+        """
+        row = Payment.objects.filter(id=id)
+        if row.exists():
+            count = self.provider.count_failed_refunds(id)
+            row.filter(failed_refunds__lt=count).update(failed_refunds=count)
 
     def check(self) -> None:
         """Call it every `delay` seconds. It replaces lost webhooks, and cancels the payments that have expired."""

@@ -18,6 +18,8 @@ class Payment(models.Model):
     created_at: models.DateTimeField[datetime, datetime] = models.DateTimeField(db_default=Now())
     check_at: models.DateTimeField[datetime, datetime] = models.DateTimeField()
     is_charged: models.BooleanField[bool, bool] = models.BooleanField(default=False)
+    failed_refunds: models.IntegerField[int, int] = models.IntegerField(db_default=0)
+    handled_refunds: models.IntegerField[int, int] = models.IntegerField(db_default=0)
 
     class Meta:
         db_table, managed = "payments", False

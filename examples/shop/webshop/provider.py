@@ -66,6 +66,10 @@ class StripePayments:
             raise RuntimeError(f"refund {refund.id} of payment {id} has the status {refund.status}")
         return True
 
+    def count_failed_refunds(self, id: str) -> int:
+        refunds = self.refunds.list({"payment_intent": id, "limit": 100}).auto_paging_iter()
+        return sum(refund.status in ("failed", "canceled") for refund in refunds)
+
     def action_url(self, id: str) -> str | None:
         """The bank's page for 3-D Secure, or Stripe's page with a voucher or other instructions."""
         action = self.intents.retrieve(id).next_action

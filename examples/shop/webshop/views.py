@@ -93,6 +93,8 @@ def webhook(request: HttpRequest) -> HttpResponse:
         checkout().settle(event.data.object["id"])
     elif event.type == "charge.refunded":
         checkout().settle(event.data.object["payment_intent"])
+    elif event.type in ("refund.failed", "refund.updated", "charge.refund.updated"):
+        checkout().check_refunds(event.data.object["payment_intent"])
     return HttpResponse()
 
 

@@ -32,6 +32,10 @@ class Books:
         """Ends a challenge or a debit."""
         self.fake(f"bank/{id}", data={"answer": answer})
 
+    def fail_refund(self, id, status="failed", **options):
+        """With `event`, the provider sends that webhook."""
+        self.fake(f"refunds/{id}", data={"status": status, **options})
+
     def ledger(self):
         return requests.get(f"{self.provider_url}/fake/ledger", timeout=60).json()
 

@@ -62,7 +62,7 @@ class Shop:
 
     def __init__(self, remote, books):
         self.remote, self.books = remote, books
-        self.settle, self.check = remote.settle, remote.check
+        self.settle, self.check, self.check_refunds = remote.settle, remote.check, remote.checkRefunds
 
     def start(self, quote, cart="cart", buyer="ann"):
         return self.remote.start(buyer, cart, quote)["id"]

@@ -82,7 +82,8 @@ def ordered_items(shop, books):
 def test_worker_wakes_after_the_row_is_cancelled(shop, books):
     old = shop.start("ann", "cart", BOOK).id
     assert buy(shop, LAMP) == "ordered"
-    shop.client.idempotent(checkout.Request(old), lambda claim: shop.fulfilment.run(claim, connection, old))
+    request = checkout.Request(old, on_lease_over="take_over")
+    shop.client.idempotent(request, lambda claim: shop.fulfilment.run(claim, connection, old))
     assert ordered_items(shop, books) == ["lamp"]
 
 

@@ -10,6 +10,7 @@ import pytest
 import redis
 import stripe
 from books import BOOK, DAY, DEBIT, DECLINED, GOOD, HOUR, LAMP, POSTER, RETURN_URL, SECURE
+from demo import servers
 from implementations import Shop, worker
 from rpc import RemoteError
 from support import claimlock as cli
@@ -235,6 +236,72 @@ def test_refused_refund_alerts_until_it_is_made_by_hand(shop, books, outside, re
     assert (shop.settle(id), shop.outcome()) == ("released", (0, 1))
 
 
+@pytest.mark.parametrize("status", ["failed", "canceled"])
+@pytest.mark.parametrize(("quote", "state"), [(POSTER, "released"), (BOOK, "refunded"), (BOOK, "ordered")])
+def test_refund_fails_days_later(shop, books, outside, forget, quote, state, status):
+    id = shop.start(quote)
+    outside.confirm(id, GOOD, RETURN_URL)
+    if state != "refunded":
+        shop.settle(id)
+    if state != "released":
+        outside.refund(id, f"by-hand-{id}")
+    shop.check_refunds(id)
+    assert (shop.settle(id), books.alerts()) == (state, [])
+    forget()
+    books.db.execute("UPDATE stock SET units = 5")
+    books.fail_refund(id, status)
+    shop.check_refunds(id)
+    shop.wait(DAY)
+    assert (shop.settle(id), books.alerts()) == (state, ["overdue"])
+    assert books.column("SELECT id FROM overdue_payments WHERE has_failed_refund") == [id]
+    assert ([each["refunds"] for each in books.ledger()["payments"]], books.count("orders")) == (
+        [1],
+        state == "ordered",
+    )
+
+
+def test_each_failed_refund_alerts_once(shop, books, outside):
+    id = shop.start(POSTER)
+    shop.pay(id)
+    for number in range(2):
+        books.fail_refund(id)
+        shop.check_refunds(id)
+        # A slow worker's read precedes the failure.
+        with patch.object(outside, "count_failed_refunds", return_value=number):
+            shop.check_refunds(id)
+        assert books.alerts() == ["overdue"]
+        outside.refund(id, f"by-hand-{number}-{id}")
+        books.db.execute("UPDATE payments SET handled_refunds = failed_refunds")
+        shop.check_refunds(id)
+        assert not books.alerts()
+
+
+def test_refund_fails_before_its_reply_is_recorded(shop, books, outside):
+    def lose_reply(*arguments):
+        refund(*arguments)
+        raise TimeoutError
+
+    id, refund = shop.start(POSTER), outside.refund
+    with broken(outside, "refund", lose_reply):
+        assert shop.pay(id) == "sold_out"
+    books.fail_refund(id)
+    shop.check_refunds(id)
+    shop.wait(2, 4)
+    assert ([each["refunds"] for each in books.ledger()["payments"]], books.alerts()) == ([1], ["overdue"])
+
+
+def test_schema_upgrades_an_older_database(shop, books):
+    id = shop.start(POSTER)
+    shop.pay(id)
+    books.db.execute("ALTER TABLE payments DROP failed_refunds CASCADE, DROP handled_refunds CASCADE")
+    books.db.execute("CREATE VIEW overdue_payments AS SELECT id FROM payments WHERE state = 'open'")
+    books.db.execute(servers.SCHEMA)
+    assert not books.alerts()
+    books.fail_refund(id)
+    shop.check_refunds(id)
+    assert books.alerts() == ["overdue"]
+
+
 def test_refused_address_is_a_result(shop, books):
     assert shop.pay(shop.start(BOOK | {"email": "ann@example.invalid"})) == "ordered"
     assert not books.unfinished()
@@ -369,7 +436,7 @@ def test_lookup_is_broken(shop, books, outside, id, lookup, quiet_minutes, more_
 def test_another_buyer_and_another_shop(shop, id):
     with pytest.raises(RemoteError, match="UnknownPayment"):
         shop.remote.pay("bob", id, GOOD, RETURN_URL)
-    assert shop.settle("pi_foreign") is None
+    assert shop.settle("pi_foreign") is shop.check_refunds("pi_foreign") is shop.check_refunds(None) is None
     assert shop.outcome() == (0, 0)
 
 

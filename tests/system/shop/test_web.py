@@ -127,6 +127,16 @@ def test_webhook_reports_a_refund(ann, books, outside):
     assert finished(books) == (0, 1)
 
 
+@pytest.mark.parametrize("event", ["refund.failed", "refund.updated", "charge.refund.updated"])
+def test_webhook_reports_a_failed_refund(ann, books, url, event):
+    form = ann.check_out("poster")
+    ann.pay(form)
+    assert finished(books) == (0, 1)
+    books.fail_refund(id_of(form), event=event)
+    eventually("the alert", lambda: "\nshop_overdue_payments 1\n" in ann.get(f"{url}/metrics").text)
+    assert books.column("SELECT state FROM payments") == ["released"]
+
+
 @pytest.mark.parametrize(
     ("secret", "age", "status"),
     [(servers.WEBHOOK_SECRET, 0, 200), (servers.WEBHOOK_SECRET, 600, 400), ("x", 0, 400)],

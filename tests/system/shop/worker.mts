@@ -49,7 +49,7 @@ for (const prototype of [pg.Pool.prototype, pg.Client.prototype]) {
 
 const outside = new Proxy({} as Provider & Mailer, {
   get(_, name: string) {
-    const method = name === "sendReceipt" ? "send_receipt" : name;
+    const method = name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
     return (...values: unknown[]) => betweenBoundaries(method, () => callTest(method, values));
   },
 });
@@ -66,9 +66,10 @@ const methods = {
   pay: checkout.pay.bind(checkout),
   settle: checkout.settle.bind(checkout),
   check: checkout.check.bind(checkout),
+  checkRefunds: checkout.checkRefunds.bind(checkout),
   resume: async () => (await checkout.fulfilment.resume(calls, { limit: 1000 })).finished,
   fulfil: (scope: string, key: string, id: string) =>
-    client.idempotent({ key, scope }, (claim) => checkout.fulfilment.run(claim, calls, id)),
+    client.idempotent({ key, scope, onLeaseOver: "takeOver" }, (claim) => checkout.fulfilment.run(claim, calls, id)),
   buy(cart: string, quote: Quote, stopAt: number | null) {
     const crossed: string[] = [];
     return purchases.run({ crossed, stopAt }, async () => {

@@ -55,7 +55,8 @@ def start(buyer, cart, quote):
 
 
 def fulfil(scope, key, id):
-    checkout.client.idempotent(Request(key, scope=scope), lambda claim: checkout.fulfilment.run(claim, connection, id))
+    request = Request(key, scope=scope, on_lease_over="take_over")
+    checkout.client.idempotent(request, lambda claim: checkout.fulfilment.run(claim, connection, id))
 
 
 def closing(method):
@@ -81,6 +82,7 @@ methods = {
     "pay": checkout.pay,
     "settle": checkout.settle,
     "check": checkout.check,
+    "checkRefunds": checkout.check_refunds,
     "resume": lambda: checkout.fulfilment.resume(connection, limit=1000).finished,
     "buy": buy,
     "fulfil": fulfil,
