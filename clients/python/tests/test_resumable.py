@@ -330,7 +330,8 @@ def test_changed_result_class(claimlock_client, db, name, base, fields, strict, 
         charged = steps.call_once(db, "charge", run=lambda _: charge_class(cents=4200), recover=pytest.fail)
         return orders.append(getattr(charged, fields.split()[0]))
 
-    charge_class, orders, checkout = define("cents"), None, Resumable(name, function, strict=strict)
+    options = {} if strict else {"strict": False}
+    charge_class, orders, checkout = define("cents"), None, Resumable(name, function, **options)
     with claimlock_client.begin(Request(name, on_lease_over="take_over")).claim as claim, pytest.raises(CallPending):
         checkout.run(claim, db, None)
     charge_class, orders = define(fields), []

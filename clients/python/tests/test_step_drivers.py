@@ -379,14 +379,16 @@ async def test_asyncpg_sibling_fails(async_claimlock_client, postgres, db, name,
             connection = await stack.enter_async_context(pool.acquire())
         else:
             stack.push_async_callback((connection := await asyncpg.connect(postgres)).close)
+        outer = await stack.enter_async_context(AsyncExitStack())
         if kind == "savepoint":
-            await stack.enter_async_context(connection.transaction())
+            await outer.enter_async_context(connection.transaction())
         with pytest.raises(TimeoutError):
             await attempt(lambda claim: work(claim, sibling()))
         async with connection.transaction() if when == "next transaction" else AsyncExitStack():
             resume.set()
             with pytest.raises(UsageError):
                 await steps[0]
+        await outer.aclose()
         await attempt(work)
     assert db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount == 1 + (kind == "unguarded")
 

@@ -174,8 +174,9 @@ def idempotent_task[**P, T](
                     request = replace(request, response_retention=response_retention)
                     transaction.Uncommitted(claim, request, _record(value, store_as)).store_after(transactions)
                     return value
-                claim._claim.mark_done()
+                claim._claim.steps.end_work()
                 claim._claim.steps.check()
+                claim._claim.mark_done()
             _store(claim, _record(value, store_as), response_retention)
             return value
 

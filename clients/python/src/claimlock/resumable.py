@@ -131,7 +131,7 @@ class Resumable[Input, R]:
         name: identifies the function in the database, in every language.
         delay: how long after its latest step a function is due. The wait doubles with each try by a resumer.
         give_up_after: how long after its start resumers leave a function to an operator.
-        strict: fails the run if a stored result's class has renamed a field. Otherwise that only logs a warning.
+        strict: fails the run if a stored result's class has renamed a field. With False, that only logs a warning.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Resumable[Input, R]:
         *,
         delay: Duration = 60.0,
         give_up_after: Duration = 72 * 3600.0,
-        strict: bool = False,
+        strict: bool = True,
     ) -> None:
         deferred.check_function(function, allow_async=True)
         if not (isinstance(name, str) and name):

@@ -96,9 +96,18 @@ def _visible(value: Any, fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
+def _may_be_unset(cls: Any) -> set[str]:
+    """The fields that an instance of the unchanged class can lack."""
+    if dataclasses.is_dataclass(cls):
+        missing = dataclasses.MISSING
+        fields = dataclasses.fields(cls)
+        return {each.name for each in fields if not each.init and each.default is each.default_factory is missing}
+    return {each.name for each in getattr(cls, "__attrs_attrs__", ()) if not each.init}
+
+
 def _renamed(cls: Any, fields: Collection[str], stored: Collection[str]) -> list[str]:
     # Without a new field, another member is an ordinary attribute, and is restored as one.
-    if all(name in stored for name in fields):
+    if set(fields) <= {*stored, *_may_be_unset(cls)}:
         return []
     # The dump does not say which members were fields. These are attributes that the class still sets.
     initializer = getattr(cls, "__post_init__", None) or getattr(cls, "__attrs_post_init__", None)

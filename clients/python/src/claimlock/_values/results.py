@@ -51,14 +51,19 @@ def has_types(response: Response) -> bool:
 def decode(response: Response, renamed: list[str] | None = None) -> Any:
     """The stored value, or the response itself if it does not hold one.
 
-    ``renamed`` receives each stored member that its class seems to have replaced with another.
+    Raises ``ResponseGone`` for a stored member that its class seems to have replaced with another, unless the caller
+    passes ``renamed`` to receive those.
     """
     if not has_types(response):
         is_json = response.status == 0 and tuple(response.headers) == (JSON_HEADER,)
         return json.loads(response.body) if is_json else response
+    found = [] if renamed is None else renamed
     try:
         shape = json.loads(zlib.decompress(base64.b64decode(dict(response.headers)[TYPES_HEADER])))
-        return _join(json.loads(response.body), shape, [] if renamed is None else renamed)
+        value = _join(json.loads(response.body), shape, found)
+        if found and renamed is None:
+            raise ValueError(f"its class no longer has the member {found[0]}; keep the old field until the key expires")
+        return value
     except Exception as error:
         raise ResponseGone(f"the work is done, but its stored result cannot be restored: {error}") from error
 

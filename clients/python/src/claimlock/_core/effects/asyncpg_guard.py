@@ -10,7 +10,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 from ...errors import UsageError
 from .rollback_guard import RollbackGuard, active_guards, check
@@ -19,6 +19,8 @@ _SENDERS = ("query", "prepare", "bind", "execute", "bind_execute", "bind_execute
 _ENDS_TRANSACTION = re.compile(r"\s*(ROLLBACK|ABORT|COMMIT|END)\b", re.IGNORECASE)
 
 _by_protocol: weakref.WeakKeyDictionary[Any, weakref.WeakSet[ExecutorGuard]] = weakref.WeakKeyDictionary()
+# A value that is unique to the connection's current transaction, if that has had a step.
+_transactions: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 
 
 class ExecutorGuard(RollbackGuard):
@@ -39,6 +41,13 @@ class ExecutorGuard(RollbackGuard):
     def has_ended(self) -> bool:
         return self.is_over
 
+    def open_check(self) -> Callable[[], bool]:
+        if not self.owners:
+            return super().open_check()
+        protocol = cast("Any", self.owners[0])()
+        current = _transactions.setdefault(protocol, object())
+        return lambda: _transactions.get(protocol) is current and protocol.is_in_transaction()
+
 
 class AsyncpgGuard(ExecutorGuard):
     def verify(self) -> None:
@@ -57,6 +66,8 @@ def _install() -> None:
 
 def _guarded(method: Callable[..., Any], takes_text: bool) -> Callable[..., Any]:
     def send(protocol: Any, *args: Any, **kwargs: Any) -> Any:
+        if not protocol.is_in_transaction():
+            _transactions.pop(protocol, None)
         for guard in active_guards.get():
             if isinstance(guard, ExecutorGuard) and guard.is_beginning and not guard.owners:
                 _attach(guard, protocol)

@@ -5,6 +5,7 @@ recognised by its context, so other users of the connection are unaffected.
 """
 
 import weakref
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
@@ -33,6 +34,10 @@ class RollbackGuard:
     def has_ended(self) -> bool:
         return False
 
+    def open_check(self) -> Callable[[], bool]:
+        """Returns a thread-safe check of whether the step's transaction is still open, as opposed to a later one."""
+        return lambda: False
+
     def __enter__(self) -> RollbackGuard:
         self._token = active_guards.set((*active_guards.get(), self))
         return self
@@ -53,12 +58,11 @@ def check(owner: object, *event: object) -> None:
 class PsycopgGuard(RollbackGuard):
     def __init__(self, tx: Any) -> None:
         connection = tx.connection
-        if not isinstance(connection.wait, _PsycopgWait):
-            connection.wait = _PsycopgWait(connection)
         self.owners = (connection,)
         self._depth = connection._num_transactions
         self._has_begun = self._has_ended = False
-        connection.wait.guards.append(weakref.ref(self, connection.wait.guards.remove))
+        guards = _PsycopgWait.of(connection).guards
+        guards.append(weakref.ref(self, guards.remove))
 
     def observe(self, connection: Any) -> None:
         if self._has_begun:
@@ -74,6 +78,15 @@ class PsycopgGuard(RollbackGuard):
     def has_ended(self) -> bool:
         return self._has_ended
 
+    def open_check(self) -> Callable[[], bool]:
+        return psycopg_open_check(self.owners[0])
+
+
+def psycopg_open_check(connection: Any) -> Callable[[], bool]:
+    wait = _PsycopgWait.of(connection)
+    before = wait.idle_count
+    return lambda: wait.idle_count == before and not connection.closed and connection.pgconn.transaction_status != _IDLE
+
 
 class _PsycopgWait:
     """psycopg has no statement hook, but sends everything through ``wait`` while holding the connection's lock."""
@@ -81,9 +94,18 @@ class _PsycopgWait:
     def __init__(self, connection: Any) -> None:
         self.guards: list[weakref.ref[PsycopgGuard]] = []
         self._connection: Any = weakref.ref(connection)
+        self.idle_count = 0
+        """The number of statements that found no transaction open."""
+
+    @staticmethod
+    def of(connection: Any) -> _PsycopgWait:
+        if not isinstance(wait := connection.wait, _PsycopgWait):
+            wait = connection.wait = _PsycopgWait(connection)
+        return wait
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         connection = self._connection()
+        self.idle_count += connection.pgconn.transaction_status == _IDLE
         for ref in self.guards.copy():
             if guard := ref():
                 guard.observe(connection)
@@ -119,6 +141,10 @@ class SqlalchemyGuard(RollbackGuard):
 
     def has_ended(self) -> bool:
         return any(each in _rolling_back or not each.is_active for each in self._transactions)
+
+    def open_check(self) -> Callable[[], bool]:
+        root = self._transactions[0]
+        return lambda: root.is_active
 
 
 def _connect(session: Any) -> Any:

@@ -7,11 +7,11 @@ import logging
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from ...errors import UsageError
-from .rollback_guard import RollbackGuard, SqlalchemyGuard, active_guards
+from .rollback_guard import RollbackGuard, SqlalchemyGuard, active_guards, psycopg_open_check
 
 # A write at the start of a statement or of a WITH query, possibly after a comment.
 _WRITE = re.compile(r"(^|[();]|\*/|--.*\n)\s*(INSERT|UPDATE|DELETE|MERGE|TRUNCATE|CALL)\s+(?![\s(])", re.IGNORECASE)
@@ -110,6 +110,17 @@ class DjangoGuard(RollbackGuard):
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._wrappers.close()
         super().__exit__(kind, error, traceback)
+
+    def open_check(self) -> Callable[[], bool]:
+        # The list belongs to this thread's connection, unlike ``tx``, which may be a proxy.
+        blocks = self._tx.atomic_blocks
+        if any(block._from_testcase for block in blocks):
+            # That transaction never commits.
+            return super().open_check()
+        if blocks and self._tx.commit_on_exit:
+            return partial(blocks.__contains__, blocks[0])
+        driver = self._tx.connection
+        return psycopg_open_check(driver) if hasattr(driver, "wait") else super().open_check()
 
     def _observe(self, execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
         alias = context["connection"].alias

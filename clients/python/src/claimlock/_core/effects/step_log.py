@@ -2,14 +2,19 @@
 
 import secrets
 import weakref
+from collections.abc import Callable
 
-from ...errors import InFlight, LeaseLost, Mismatch
+from ...errors import InFlight, LeaseLost, Mismatch, UsageError
 from ...request import Effect
 
 # In seconds.
 RETRY_AFTER = 1.0
 CONFLICTS = (InFlight, LeaseLost, Mismatch)
 """A step's errors that replace the application's own, unlike database and usage errors."""
+
+
+class OpenTransaction(UsageError):
+    """The work ended before the transaction of a bare ``once``, so its result could outlive a rollback."""
 
 
 class Use:
@@ -30,6 +35,21 @@ class StepLog:
         """The resumable functions that are running or have returned, each with a value unique to that run."""
         # Weak, because an error's traceback would keep a dropped handle alive, and its claim renewed forever.
         self._unresolved: dict[weakref.ref[Use], str] = {}
+        self.transactions: list[tuple[str, Callable[[], bool]]] = []
+        """Each bare ``once`` that has returned, with a check of whether its transaction is still open."""
+        self._open: list[Exception] = []
+
+    def uncommitted(self) -> list[str]:
+        return [name for name, is_open in self.transactions if is_open()]
+
+    def end_work(self) -> None:
+        """A result is about to be stored. A step whose transaction is still open stays unresolved, even if it ends."""
+        if names := self.uncommitted():
+            message = (
+                f"the transaction of step {names[0]!r} is still open, so the result was not stored: a rollback would "
+                "leave it without its writes. Begin and commit that transaction inside the work or handler"
+            )
+            self._open = [OpenTransaction(message)]
 
     def attempt_id(self) -> str:
         """Generated on first use, because most claims have no steps."""
@@ -46,14 +66,14 @@ class StepLog:
                 self._unresolved.pop(ref, None)
 
     def errors(self) -> list[Exception]:
-        return [
+        return self._open + [
             getattr(ref(), "error", None) or InFlight(f"step {name!r} has not finished", retry_after=RETRY_AFTER)
             for ref, name in self._unresolved.copy().items()
         ]
 
     def error(self) -> Exception | None:
         """The reason why the claim must not be completed, if any."""
-        if not self._unresolved:
+        if not (self._unresolved or self._open):
             return None
         return min(self.errors(), key=lambda error: not isinstance(error, CONFLICTS), default=None)
 

@@ -13,7 +13,8 @@ from ..._values import results
 from ...errors import InFlight, LeaseLost, ResponseGone, UsageError
 from ...request import Duration, Response
 from ..effect import confine
-from ..handles import ClaimCore, HandleRef, LockCore
+from ..handles import ClaimCore, HandleRef
+from ..held_lock import LockCore
 from ..transport import wire
 from ..util import deferred
 from .database import Database
@@ -63,7 +64,7 @@ class Step(Use):
     """One call of ``once``, and the base of ``CallStep`` and ``FunctionStep``."""
 
     def __init__(
-        self, ref: HandleRef[ClaimCore] | StoredRun, name: str, *, is_async: bool, is_strict: bool = False
+        self, ref: HandleRef[ClaimCore] | StoredRun, name: str, *, is_async: bool, is_strict: bool = True
     ) -> None:
         super().__init__(name)
         self._ref = ref
@@ -101,6 +102,9 @@ class Step(Use):
             with await db.invoke(db.driver.guard, db.source) as guard:
                 reply = await db.query("SELECT claimlock_begin($1)", arguments)
                 guard.verify()
+                if isinstance(self._claim, ClaimCore):
+                    # A replay counts too: its record may be from an earlier attempt in this same transaction.
+                    self._steps.transactions.append((self.name, guard.open_check()))
                 if reply["action"] == "replay":
                     return self._decode(reply)
                 self._check_lease()
@@ -120,8 +124,8 @@ class Step(Use):
         if renamed:
             message = f"the stored result of {self.name!r} has the member {renamed[0]}, which its class no longer has"
             if self._is_strict:
-                raise UsageError(f"{message}: keep a field until the functions that stored it have finished")
-            _log.warning("%s; a resumable function with strict=True refuses this", message)
+                raise UsageError(f"{message}: keep the old field until the work that stored it has finished")
+            _log.warning("%s; strict=False allows this", message)
         return value
 
     def _check_callback(self, function: Callable[..., object]) -> None:
