@@ -2,11 +2,13 @@
 
 import asyncio
 import gzip
+import inspect
 import json
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import wraps
 from typing import Any
 
 from claimlock import NoEffect
@@ -22,6 +24,21 @@ HOP_BY_HOP = ("Connection", "X-Hop", "Keep-Alive", "Proxy-Authenticate")
 def scope_of(request: Any) -> str | int:
     user: str = request.headers.get("X-User", "anonymous")
     return int(user) if user.isdecimal() else user
+
+
+def limited(status_of: Callable[..., str | None], respond: Callable[[int], Any]) -> Callable[[Any], Any]:
+    """A rate limiter's decorator. ``status_of`` takes the handler's arguments, and returns the X-Limit header."""
+
+    def decorate(handler: Any) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return respond(int(status)) if (status := status_of(*args, **kwargs)) else handler(*args, **kwargs)
+
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return respond(int(status)) if (status := status_of(*args, **kwargs)) else await handler(*args, **kwargs)
+
+        return wraps(handler)(call_async if inspect.iscoroutinefunction(handler) else call)
+
+    return decorate
 
 
 class Gate:
@@ -59,10 +76,10 @@ class Made:
 class Orders:
     """The order service's in-memory state."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, sees_handler: bool = True) -> None:
         self.runs: Counter[str] = Counter()
         self.hooks: Counter[str] = Counter()
-        self.flags: set[str] = set()
+        self.flags: set[str] = {"sees-handler"} if sees_handler else set()
         self._gates: dict[str, Gate] = {}
         self._made: dict[int, tuple[Do, str | None, int, str]] = {}
         self._lock = threading.Lock()
@@ -126,6 +143,8 @@ class Orders:
             self._made[order] = (do, item, amount, user or "anonymous")
         made = self._respond(order)
         made.headers.append(("Set-Cookie", f"session={order}; Path=/"))
+        if "credential" in do:
+            made.headers.append(("Authorization", f"Bearer secret-{order}"))
         if handle is not None:
             made.headers += [
                 ("X-Attempt", str(handle.attempt)),

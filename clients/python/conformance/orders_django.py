@@ -18,11 +18,12 @@ from django.utils.deprecation import MiddlewareMixin
 
 from claimlock.django import idempotent, not_idempotent
 from claimlock.http.django_response import on_close
-from orders import HOP_BY_HOP, ORIGINS, REDIRECTS, Do, Made, Orders
+from orders import HOP_BY_HOP, ORIGINS, REDIRECTS, Do, Made, Orders, limited
 from orders_server import serve_asgi, serve_wsgi
 
 ASGI = "--asgi" in sys.argv
 orders = Orders()
+limit = limited(lambda request: request.headers.get("X-Limit"), lambda status: HttpResponse(status=status))
 
 settings.configure(
     ALLOWED_HOSTS=["*"],
@@ -49,6 +50,7 @@ class Redirects(MiddlewareMixin):
         return HttpResponse(status=status, headers={"Location": "/orders"}) if status else None
 
 
+@limit
 def order(request: HttpRequest) -> HttpResponseBase:
     do, handle = started(request)
     if "gate" in do:
@@ -60,6 +62,7 @@ def order(request: HttpRequest) -> HttpResponseBase:
     return finished(request, do, handle)
 
 
+@limit
 async def order_async(request: HttpRequest) -> HttpResponseBase:
     do, handle = started(request)
     if "gate" in do:
@@ -180,6 +183,7 @@ urlpatterns = [
     variant("patch"),
     variant("cors"),
     variant("marked"),
+    path("orders/any", order_async if ASGI else order),
     path("orders/<int:number>", read),
     path("runs", runs),
     path("hooks", hooks),

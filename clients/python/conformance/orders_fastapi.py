@@ -15,13 +15,15 @@ from starlette.background import BackgroundTask
 
 from claimlock.asgi import IdempotencyMiddleware, Rule
 from claimlock.fastapi import idempotent, idempotent_route
-from orders import ORIGINS, REDIRECTS, Do, Made, Orders
+from orders import ORIGINS, REDIRECTS, Do, Made, Orders, limited
 from orders_server import serve_asgi
 
 orders = Orders()
 app = FastAPI()
+limit = limited(lambda request: request.headers.get("x-limit"), lambda status: Response(status_code=status))
 
 
+@limit
 async def order(request: Request) -> Response:
     orders.count_run(request.headers.get("idempotency-key"))
     do = Do(request.headers.get("x-do"))
@@ -117,12 +119,14 @@ def redirects(app: Any) -> Any:
 
 
 @idempotent()
+@limit
 async def marked(request: Request) -> Response:
     return await order(request)
 
 
 route_class = idempotent_route(**orders.options()) if "--routes" in sys.argv else None
 app.router.add_api_route("/orders/marked", marked, methods=["PUT", "DELETE"], route_class_override=route_class)
+app.router.add_api_route("/orders/any", order, methods=["PUT", "DELETE"], route_class_override=route_class)
 app.add_middleware(redirects)
 add_protected("/orders/private", scope=Depends(authenticate))
 add_protected("/orders/nested", on_lease_over="mark_uncertain")

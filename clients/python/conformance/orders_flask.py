@@ -12,11 +12,11 @@ from flask_cors import cross_origin
 
 from claimlock.flask import current_claim, idempotent
 from claimlock.wsgi import IdempotencyMiddleware, Rule
-from orders import HOP_BY_HOP, ORIGINS, REDIRECTS, Do, Orders
+from orders import HOP_BY_HOP, ORIGINS, REDIRECTS, Do, Orders, limited
 from orders_server import serve_wsgi
 
 WSGI = "--wsgi" in sys.argv
-orders = Orders()
+orders = Orders(sees_handler=not WSGI)
 app = Flask(__name__)
 # The WSGI middleware sees only the exceptions that the framework lets through.
 app.config["PROPAGATE_EXCEPTIONS"] = WSGI
@@ -33,6 +33,7 @@ def redirects() -> Any:
     return redirect("/orders", REDIRECTS[request.path]) if request.path in REDIRECTS else None
 
 
+@limited(lambda: request.headers.get("X-Limit"), lambda status: Response(status=status))
 def order() -> Response:
     orders.count_run(request.headers.get("Idempotency-Key"))
     do = Do(request.headers.get("X-Do"))
@@ -98,8 +99,9 @@ def add_protected(path: str, **options: Any) -> None:
 add_protected("/orders/private", scope=lambda request: g.user)
 add_protected("/orders/nested", on_lease_over="mark_uncertain")
 app.add_url_rule("/orders/marked", "marked", idempotent(**orders.options())(order), methods=["PUT", "DELETE"])
+app.add_url_rule("/orders/any", "any", order, methods=["PUT", "DELETE"])
 app.post("/orders/cors", endpoint="cors")(cross_origin(ORIGINS)(idempotent(**orders.options())(order)))
-rules = [Rule(path) for path in ("/orders/nested", "/orders/marked", *REDIRECTS)]
+rules = [Rule(path) for path in ("/orders/nested", "/orders/marked", "/orders/any", *REDIRECTS)]
 variants = {f"/orders/{name}": options for name, options in orders.variants().items()}
 for path, options in {"/orders": {}, "/orders/patch": {}, **variants}.items():
     if WSGI:

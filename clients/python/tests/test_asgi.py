@@ -129,7 +129,9 @@ class TestPerRoute:
             routes=[Route("/", work, methods=["POST"], middleware=inner)],
             middleware=[Middleware(IdempotencyMiddleware, **options)],
         )
-        first, second = twice(TestClient(app))
+        for other in ({}, {"X-Other": "different"}):
+            assert twice(TestClient(app, headers=other))[1].json()["type"].endswith("/misconfigured")
+        first, second = twice(TestClient(app, headers={"X-Other": "k"}))
         assert first.text == second.text == "run 1"
 
     def test_path_rules_under_a_mount(self, options: dict[str, Any], runs: Runs) -> None:

@@ -303,8 +303,9 @@ class Editable(Page):
         (subclass(type("OnlyPut", (View,), {"put": Page.post}), idempotent()), "put", 1),
         (without_wraps(subclass(Page, idempotent())), "post", 1),
         (idempotent(methods=["POST"])(order), "put", 2),
-        (subclass(Editable, idempotent()), "put", 2),
-        (subclass(Editable, mark_dispatch), "put", 2),
+        (subclass(Editable, idempotent()), "put", 1),
+        (subclass(Editable, mark_dispatch), "put", 1),
+        (subclass(Editable, idempotent(methods=["POST"])), "put", 2),
     ],
 )
 def test_route_mark(post: Any, view: Any, method: str, count: int) -> None:
@@ -375,7 +376,8 @@ def vendor(docs: Any, request: Any) -> Iterator[None]:
     "use", ["nothing", "read", "locked read", "write", "cursor", "driver", "hook", "uncommitted result"]
 )
 def test_rollback(docs: Any, claimlock_client: Claimlock, name: str, use: str, transactional: Any, caplog: Any) -> None:
-    once, users = partial(claimlock.idempotent, scope=name, client=claimlock_client), User.objects
+    once = partial(claimlock.idempotent, scope=name, client=claimlock_client, on_lease_over="take_over")
+    users = User.objects
     inner = once("inner")(lambda: users.update(last_name=""))
     reads = {
         "nothing": int,

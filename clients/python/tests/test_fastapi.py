@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Annotated, Any
 
 import httpx
 import pytest
+import uvicorn
 from anyio import to_thread
 from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, UploadFile
 from fastapi.responses import RedirectResponse, StreamingResponse
@@ -16,7 +18,7 @@ from starlette.routing import Route
 
 from claimlock import Claimlock, LockHeld, locked
 from claimlock.asgi import IdempotencyMiddleware
-from claimlock.fastapi import Claimed, idempotent, idempotent_route
+from claimlock.fastapi import Claimed, idempotent, idempotent_route, not_idempotent
 
 from .test_web_docs import assert_users_are_isolated
 
@@ -128,13 +130,13 @@ def test_waiters_leave_thread_pool_free(options: Any, name: str) -> None:
 
 def test_redirect_and_refusal_free_key(options: Any, name: str) -> None:
     statuses = iter([401, 429, 402])
-    app = FastAPI()
-    app.add_middleware(IdempotencyMiddleware, **options)
 
-    @app.post("/orders/")
-    def endpoint() -> None:
+    def refuse() -> None:
         raise HTTPException(next(statuses))
 
+    app = FastAPI()
+    app.add_middleware(IdempotencyMiddleware, **options)
+    app.post("/orders/", dependencies=[Depends(refuse)])(lambda: None)
     client = TestClient(app, headers={"Idempotency-Key": name})
     assert [client.post("/orders").status_code for _ in range(3)] == [401, 429, 402]
 
@@ -148,14 +150,20 @@ def test_mark_requires_idempotent_route(options: Any, name: str, caplog: pytest.
 
 @pytest.mark.parametrize("above", [False, True])
 @pytest.mark.parametrize(
-    "mark", [{}, {"on_lease_over": "mark_uncertain"}, {"scope": str}, {"required": True}, {"fail_open": False}]
+    "mark",
+    [
+        *({}, {"on_lease_over": "mark_uncertain"}, {"scope": str}, {"required": True}, {"fail_open": False}),
+        *({"retention": 1e6}, {"fingerprint": str}, {"stored_statuses": [201]}),
+    ],
 )
-def test_ineffective_mark_fails(options: Any, name: str, above: bool, mark: Any) -> None:
+@pytest.mark.parametrize("is_starlette", [False, True])
+def test_ineffective_mark_fails(options: Any, name: str, above: bool, mark: Any, is_starlette: bool) -> None:
     app = FastAPI()
     if mark:
         lax = {"on_lease_over": "take_over", "required": False, "fail_open": True}
         app.add_middleware(IdempotencyMiddleware, **options | lax)
-    outer, inner = (idempotent(**mark), app.post("/"))[:: 1 if above else -1]
+    route = app.router.route("/", ["POST"]) if is_starlette else app.post("/")
+    outer, inner = (idempotent(**mark), route)[:: 1 if above else -1]
     outer(inner(lambda: pytest.fail("the endpoint ran")))
     with pytest.raises(RuntimeError, match="must use idempotent_route"):
         poster(app, name)()
@@ -229,11 +237,88 @@ def mount(request: pytest.FixtureRequest, options: Any, name: str) -> Any:
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-def test_route_mark(mount: Any, method: str) -> None:
-    for mark, replayed in [(lambda it: it, False), (idempotent(methods=["POST"]), False), (idempotent(), True)]:
-        client = mount(mark(lambda: 1), method)
-        assert client.request(method, "/pay").status_code == 200
-        assert ("Idempotency-Replayed" in client.request(method, "/pay").headers) == replayed
+@pytest.mark.parametrize(
+    ("listed", "mark", "replayed", "without_key"),
+    [
+        (None, None, True, 200),
+        (None, {}, True, 400),
+        (["POST"], None, False, 200),
+        (["POST"], {"methods": ["POST"]}, False, 200),
+        (["POST"], {}, True, 400),
+    ],
+)
+def test_other_writes(mount: Any, options: Any, method: str, listed: Any, mark: Any, replayed: bool, without_key: int):
+    options.update({"methods": listed} if listed else {})
+    client = mount((lambda: 1) if mark is None else idempotent(**mark)(lambda: 1), method)
+    assert client.request(method, "/pay").status_code == 200
+    assert ("Idempotency-Replayed" in client.request(method, "/pay").headers) == replayed
+    client.headers.clear()
+    assert client.request(method, "/pay").status_code == without_key
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_scope_dependency_of_a_keyed_write(options: Any, name: str, is_declared: bool) -> None:
+    """It runs once, and only for a request that has a key or whose route declares it."""
+    checks, runs = [], iter(range(9))
+
+    def user_id(order: int, x_user: Annotated[str, Header()]) -> str:
+        checks.append(order)
+        return x_user
+
+    app = FastAPI()
+    app.router.route_class = idempotent_route(**options | {"scope": Depends(user_id)})
+    app.delete("/{order}", dependencies=[Depends(user_id)] if is_declared else [])(lambda: next(runs))
+    client = TestClient(app, headers={"Idempotency-Key": name})
+    assert [client.delete("/7", headers={"X-User": user}).json() for user in ("ann", "bob") * 2] == [0, 1] * 2
+    assert (client.delete("/7").status_code, checks) == (422, [7] * 4)
+    assert TestClient(app).delete("/7").status_code == (422 if is_declared else 200)
+
+
+@pytest.mark.parametrize("exempt", [None, "endpoint", "router"])
+@pytest.mark.parametrize("kind", ["included", "nested", "added later", "declared earlier", "starlette", "mounted"])
+def test_unprotected_route_prevents_startup(options: Any, kind: str, exempt: str | None) -> None:
+    def refund() -> None: ...
+
+    app, protected, plain = FastAPI(), APIRouter(), FastAPI() if kind == "mounted" else APIRouter()
+    endpoint = not_idempotent(refund) if exempt == "endpoint" else refund
+    plain.get("/refund")(lambda: None)
+    if kind == "declared earlier":
+        (plain := protected).post("/refund")(endpoint)
+    elif kind == "starlette":
+        (plain := protected).add_route("/refund", endpoint, ["POST"])
+    elif kind != "added later":
+        plain.post("/refund")(endpoint)
+    protected.route_class = idempotent_route(**options)
+    if exempt == "router":
+        not_idempotent(plain)
+    if kind == "mounted":
+        protected.mount("/v1", plain)
+    elif kind == "nested":
+        (middle := APIRouter()).include_router(plain)
+        protected.include_router(middle)
+    elif plain is not protected:
+        protected.include_router(plain)
+    app.include_router(protected)
+    if kind == "added later":
+        plain.post("/refund")(endpoint)
+    app.post("/beside")(lambda: None)
+    refusal = pytest.raises(RuntimeError, match=r"^POST /refund \(refund\): .*idempotent_route.*@not_idempotent")
+    with nullcontext() if exempt else refusal, TestClient(app):
+        pass
+
+
+def test_server_refuses_to_start(options: Any) -> None:
+    app, plain = FastAPI(), APIRouter()
+    app.router.route_class = idempotent_route(**options)
+    plain.delete("/")(lambda: None)
+    app.include_router(plain)
+    config = uvicorn.Config(app, log_config=None)
+    config.load()
+    lifespan = config.lifespan_class(config)
+    asyncio.run(lifespan.startup())
+    assert lifespan.should_exit
+    with pytest.raises(TypeError, match="cannot protect a router"):
+        idempotent()(plain)
 
 
 def test_middleware_on_one_route(options: Any, name: str) -> None:

@@ -20,7 +20,7 @@ from flask import (
 from flask_cors import cross_origin
 
 from claimlock import Claimlock, NoEffect
-from claimlock.flask import idempotent
+from claimlock.flask import current_claim, idempotent
 from claimlock.wsgi import IdempotencyMiddleware, Rule
 
 
@@ -96,8 +96,9 @@ def no_effect() -> None:
 @pytest.mark.parametrize(
     ("view", "statuses"),
     [
-        (lambda: abort(401), (401, 200)),
-        (lambda: abort(429), (429, 200)),
+        (lambda: abort(401), (401, 409)),
+        (lambda: abort(429), (429, 409)),
+        (lambda: current_claim().no_effect() or abort(429), (429, 200)),
         (no_effect, (500, 200)),
         (lambda: 1 / 0, (500, 409)),
         (lambda: None, (500, 409)),
@@ -169,6 +170,8 @@ def test_misplaced_decorator_fails(claimlock_client: Claimlock) -> None:
     assert [app.test_client().post(path).status_code for path in ("/plain", "/protected")] == [200, 400]
     with pytest.raises(TypeError, match="decorate its methods"):
         once(type("Orders", (), {}))
+    with pytest.raises(TypeError, match="decorate its views"):
+        once(shop)
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])

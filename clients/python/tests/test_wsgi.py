@@ -107,3 +107,19 @@ def test_documented_error_body(protect: Any) -> None:
 def test_broken_error_body_falls_back(protect: Any, broken: Any, caplog: pytest.LogCaptureFixture) -> None:
     assert post(protect(problem_body=broken), None).content_type == "application/problem+json"
     assert "problem_body failed" in caplog.text
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_stored_credentials_are_not_replayed(protect: Any, is_kept: bool) -> None:
+    """The first middleware stores every header, as 0.7.0 or the gateway may have."""
+    credentials = {"Set-Cookie2", "Authorization", "Authentication-Info", "Proxy-Authentication-Info", "X-Auth-Token"}
+    sent = {*credentials, "claimlock-host-sha256"}
+
+    def login(environ: Any, start_response: Any) -> Any:
+        start_response("200 OK", [("Content-Type", "text/plain"), *((name, "secret") for name in sent)])
+        return []
+
+    default, keeping = protect(login), protect(login, response_headers=lambda name, by_default: True)
+    responses = [post(app) for app in (keeping if is_kept else default, default, keeping)]
+    received = [sent & set(response.headers.keys()) for response in responses]
+    assert received == [sent, set(), credentials if is_kept else set()]

@@ -44,8 +44,8 @@ class IdempotencyMiddleware:
         if guard is None:
             return await self._app(scope, receive, send)
         is_default_write = method not in SAFE_METHODS and guard.options.methods is Options.methods
-        if not (guard.options.protects(method) or (is_default_write and is_routed(scope))):
-            guard.warn_if_ignored(method, lambda name: name in Headers(scope["headers"]))
+        has_key = is_default_write and guard.options.header in Headers(scope["headers"])
+        if not (guard.options.protects(method, has_key=has_key) or (is_default_write and is_routed(scope))):
             scope[SKIPPED] = guard
             return await self._app(scope, receive, send)
         scope[MIDDLEWARE] = guard.options

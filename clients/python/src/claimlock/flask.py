@@ -22,8 +22,9 @@ from .http.client_adapter import BlockingAdapter, run
 from .http.fingerprint import fingerprints_of
 from .http.flask_commit import await_teardown, watch_applications
 from .http.form import MULTIPART, parsed_form_digest
-from .http.guard import EXECUTION, Answer, Execution, Guard, running
+from .http.guard import EXECUTION, Answer, Execution, Guard
 from .http.handle import Handle
+from .http.handler_call import running
 from .http.incoming import CONSUMED, CUT_OFF, Fingerprints, Unreadable, too_large
 from .http.options import MiddlewareSettings, Options
 from .http.response import binary_headers, text_headers, with_cors, without_cors
@@ -53,6 +54,8 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Cal
     def decorate(view: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(view, type):
             raise TypeError(f"@idempotent cannot protect the class {view.__name__}: decorate its methods")
+        if not callable(view):
+            raise TypeError(f"@idempotent cannot protect a {type(view).__name__}: decorate its views")
         if inspect.isfunction(view):
             _decorated[view] = options
 
@@ -65,8 +68,10 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Cal
                 response: Any = _flask_response(without_cors(admitted.response))
                 response.__class__ = _unpackable(response.__class__)
                 return response
+            if execution := flask.request.environ.get(EXECUTION):
+                execution.handlers.body.expect(_handler_method())
             try:
-                with running(flask.request.environ.get(EXECUTION), view, admitted is not None):
+                with running(execution, view, admitted is not None):
                     return current_app.ensure_sync(view)(*args, **kwargs)
             except NoEffect as error:
                 if claim := current_claim():
@@ -95,6 +100,12 @@ def _check_order(app: flask.Flask, **extra: Any) -> None:
         others = (other for other in app.view_functions.values() if other is not view)
         if not any(inspect.unwrap(other) is inspect.unwrap(view) for other in others):
             raise RuntimeError(f"@idempotent does not protect {view.__name__}: write it below the route decorator")
+
+
+def _handler_method() -> object:
+    """The method that handles the request, if its view is class-based."""
+    view = current_app.view_functions.get(flask.request.endpoint or "")
+    return getattr(getattr(view, "view_class", None), flask.request.method.lower(), None)
 
 
 def _admit(guard: Guard[Request, Any]) -> Execution[Request, Any] | Answer | None:

@@ -23,7 +23,7 @@ from .http.response import binary_headers, text_headers
 from .http.rules import PathRule, Rules
 from .http.spool import Spool
 from .http.streaming import SyncTail, as_async, settle_stream
-from .http.wsgi_request import incoming_of, spool_body
+from .http.wsgi_request import has_header, incoming_of, spool_body
 from .request import Response
 
 __all__ = ["Handle", "IdempotencyMiddleware", "Request", "Rule"]
@@ -82,8 +82,7 @@ class IdempotencyMiddleware:
         guard, method = self._rules.match(_path(environ)), environ["REQUEST_METHOD"]
         if guard is None:
             return self._app(environ, start_response)
-        if not guard.options.protects(method):
-            guard.warn_if_ignored(method, lambda name: incoming_of(None, environ).header(name))
+        if not guard.options.protects(method, has_key=has_header(environ, guard.options.header)):
             return self._app(environ, start_response)
         with ExitStack() as cleanup:
             body = Spool()

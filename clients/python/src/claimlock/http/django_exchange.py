@@ -13,14 +13,14 @@ from .._core.idempotency.transaction import open_transactions
 from .client_adapter import run
 from .django_request import read_body, rewind_body, target
 from .django_response import AsgiInterface, ServerInterface, django_response, on_close, settle
-from .django_views import VIEW, Mark, access_checks, claim_point
+from .django_views import VIEW, Mark, access_checks, claim_point, handler_of
 from .fingerprint import operation_of
 from .guard import EXECUTION, Answer, Execution, Guard
 from .handle import Handle
 from .incoming import CONSUMED, Incoming, Unreadable
 from .response import binary_headers, with_cors
 from .spool import Spool
-from .wsgi_request import incoming_of
+from .wsgi_request import has_header, incoming_of
 
 
 class Exchange:
@@ -58,9 +58,8 @@ class Exchange:
     def _add(self, guard: Guard[HttpRequest, Any] | None) -> None:
         if guard is None:
             return
-        if not guard.options.protects(method := self._request.method or ""):
-            if self._marks:
-                guard.warn_if_ignored(method, self._incoming.header)
+        has_key = has_header(self._request.META, guard.options.header)
+        if not guard.options.protects(self._request.method or "", has_key=has_key):
             return
         self._pending.append(guard)
         if self._body is None and guard.has_key(self._incoming):
@@ -128,6 +127,7 @@ class Exchange:
         self._answer = None
         if held is not None:
             held.started = True
+            held.handlers.body.expect(handler_of(view, request.method or ""))
         request.idempotency = held and Handle(held)  # type: ignore[attr-defined]
         return None
 

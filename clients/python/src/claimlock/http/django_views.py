@@ -15,7 +15,7 @@ from django.http import HttpRequest
 from django.views import View
 from django.views.decorators.http import require_POST
 
-from .guard import running
+from .handler_call import running
 from .options import SAFE_METHODS, MiddlewareSettings
 
 MARK = "claimlock_mark"
@@ -40,7 +40,7 @@ class Mark:
 
 def marks_of(view: Any, method: str) -> tuple[Mark, ...]:
     """The marks on a view's class, on the view and on its handler, least specific first."""
-    cls, name = _handler_of(view, method)
+    cls, name = _class_and_name(view, method)
     # An override inherits @idempotent, or its own work would run again around a replay from super().
     bases = (_handler_mark(vars(base).get(name)) for base in getattr(cls, "__mro__", ()))
     inherited = next((mark for mark in bases if mark and mark.settings is not None), None)
@@ -50,7 +50,7 @@ def marks_of(view: Any, method: str) -> tuple[Mark, ...]:
 
 def marks_route(view: Any, method: str) -> bool:
     """Whether a marked view's most specific mark is on one route or handler, and not on a whole class."""
-    cls, name = _handler_of(view, method)
+    cls, name = _class_and_name(view, method)
     # Without these handlers, the default methods would leave a class's mark with nothing to protect.
     if not any(hasattr(cls, each) for each in ("post", "patch", "get_extra_actions")):
         return True
@@ -61,7 +61,7 @@ def marks_route(view: Any, method: str) -> bool:
 
 def claim_point(view: Any, method: str) -> object:
     """The latest point that is certain to precede the view's work."""
-    cls, name = _handler_of(view, method)
+    cls, name = _class_and_name(view, method)
     if cls is None:
         return getattr(view, MARK, VIEW)
     handler = getattr(cls, name, None)
@@ -76,7 +76,7 @@ def claim_point(view: Any, method: str) -> object:
     return HANDLER
 
 
-def _handler_of(view: Any, method: str) -> tuple[Any, str]:
+def _class_and_name(view: Any, method: str) -> tuple[Any, str]:
     """The class of a view, if it has one, and the name of the method that handles the request."""
     name = method.lower()
     if hasattr(view, "cls") and hasattr(view, "actions"):
@@ -85,12 +85,22 @@ def _handler_of(view: Any, method: str) -> tuple[Any, str]:
 
 
 def _handler_mark(handler: Any) -> Mark | None:
+    return getattr(_own_handler(handler), MARK, None)
+
+
+def handler_of(view: Any, method: str) -> Any:
+    """The function or method that the application wrote to handle a request."""
+    cls, name = _class_and_name(view, method)
+    return _own_handler(view if cls is None else getattr(cls, name, None))
+
+
+def _own_handler(handler: Any) -> Any:
     if getattr(handler, "__module__", None) == "rest_framework.decorators":
         # @api_view does not copy the attributes of the function that it wraps.
         handler = _closure(inspect.unwrap(handler)).get("func")
         if handler is None:
             raise ImproperlyConfigured("unsupported REST framework version: @api_view has changed; upgrade claimlock")
-    return getattr(handler, MARK, None)
+    return handler
 
 
 def _closure(function: Any) -> dict[str, Any]:

@@ -18,8 +18,9 @@ from starlette.requests import HTTPConnection
 from starlette.routing import get_name
 
 from .asgi_exchange import EXCHANGE, Exchange
-from .guard import EXECUTION, Answer, running
+from .guard import EXECUTION, Answer
 from .handle import AsyncHandle
+from .handler_call import running
 
 _GATED = "_claimlock_gated"
 _CONNECTION = "claimlock_connection"
@@ -29,6 +30,15 @@ _SKIP = "claimlock.skip"
 def ungated(endpoint: Any) -> Any:
     """Undoes ``gated``. Older versions of ``include_router`` rebuild each route from its endpoint."""
     return vars(endpoint)["__wrapped__"] if getattr(endpoint, _GATED, None) is endpoint else endpoint
+
+
+def depends_on(path: str, calls: list[Any], dependency: object) -> bool:
+    """Whether a route with this endpoint and these dependencies calls ``dependency``."""
+
+    def has(dependant: Dependant) -> bool:
+        return dependant.call == dependency or any(map(has, dependant.dependencies))
+
+    return any(has(get_dependant(path=path, call=call)) for call in calls)
 
 
 def gated(path: str, endpoint: Callable[..., Any], scope_dependency: Any) -> Callable[..., Any]:

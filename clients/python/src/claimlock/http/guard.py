@@ -7,22 +7,21 @@ can drive the same code without an event loop.
 import inspect
 import json
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 from .. import outcome
-from .._core.effect import refused_by
-from .._core.effects.step_log import CONFLICTS, RETRY_AFTER
+from .._core.effects.step_log import CONFLICTS, RETRY_AFTER, OpenTransaction
 from .._core.idempotency import transaction
+from .._core.idempotency.credentials import UnfilteredRequest
 from .._core.transport import wire
 from .._core.transport.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
 from ..aio import AsyncClaim
 from ..client import Claim
 from ..errors import CallFailed, CallPending, ClaimlockError, ErrorKind, Loss, Mismatch
 from ..request import Effect, OnLeaseOver, Request, Response
-from . import redirect
+from . import handler_body, redirect
 from .breaker import breaker_of
 from .client_adapter import ClientAdapter
 from .encoding import negotiate
@@ -30,7 +29,7 @@ from .events import Event, Hook
 from .fingerprint import custom_fingerprint
 from .incoming import CONSUMED, Fingerprints, Incoming, Unreadable
 from .key import MalformedKey, parse_key
-from .options import SAFE_METHODS, Options, stored_by_default
+from .options import Options, stored_by_default
 from .problem import Problem, ProblemDetails, with_json_body
 from .response import replayed, stored_headers
 from .scope import InvalidScope, normalize_scope
@@ -77,14 +76,7 @@ class Guard[R, C: Claim | AsyncClaim]:
         self.options = options
         self._adapter = port
         self._response_of = response_of
-        self._has_warned = False
-
-    def warn_if_ignored(self, method: str, header: Callable[[str], object]) -> None:
-        """Reports the first write whose key the default methods ignore, in case this layer is meant for its route."""
-        is_default = self.options.methods is Options.methods
-        if is_default and not self._has_warned and method not in SAFE_METHODS and header(self.options.header):
-            self._has_warned = True
-            _log.warning("%s requests are not protected unless their handler is marked or methods= lists them", method)
+        handler_body.tool_id()  # Fails at startup, and not under a claim.
 
     def has_key(self, incoming: Incoming[R]) -> bool:
         """Whether the request has a valid key, in which case ``admit`` needs its content."""
@@ -137,14 +129,14 @@ class Guard[R, C: Claim | AsyncClaim]:
         encodings = b",".join(accepted).decode("latin-1") if accepted else None
         subject = Subject(request, key, "", operation, encodings, incoming.url())
         if not content:
-            return await self._misconfigured(subject, RuntimeError("the key was set too late: use outer middleware"))
+            return await self.misconfigured(subject, RuntimeError("the key was set too late: use outer middleware"))
         if isinstance(content, Unreadable):
-            return await self._misconfigured(subject, RuntimeError(content.detail))
+            return await self.misconfigured(subject, RuntimeError(content.detail))
         if options.scope is not None:
             try:
                 subject = replace(subject, scope=normalize_scope(await _maybe_await(options.scope(request))))
             except InvalidScope as error:
-                return await self._misconfigured(subject, error)
+                return await self.misconfigured(subject, error)
         return await self._claim(subject, content)
 
     async def _claim(self, subject: Subject[R], fingerprints: Fingerprints) -> Execution[R, C] | Answer | None:
@@ -152,7 +144,7 @@ class Guard[R, C: Claim | AsyncClaim]:
         fail_open = options.fail_open
         first = None
         for content in fingerprints:
-            asked = Request(
+            asked = UnfilteredRequest(
                 key=subject.key,
                 scope=subject.scope,
                 operation=subject.operation,
@@ -196,16 +188,18 @@ class Guard[R, C: Claim | AsyncClaim]:
         outer.fail_open = outer.fail_open and options.fail_open
         outer.refusals &= options.refusals
         outer.commits_in_handler = options.commits_in_handler
-        if options.required and not self.has_key(incoming):
-            _log.warning("nested idempotency layers use different headers: %s is ignored", options.header)
+        values = incoming.header(options.header)
+        if (values or options.required) and not (self.has_key(incoming) and parse_key(values) == subject.key):
+            text = "nested idempotency layers have different keys: exclude this route from the outer layer"
+            return await self.misconfigured(subject, ValueError(text))
         if options.scope is not None:
             try:
                 scope = normalize_scope(await _maybe_await(options.scope(subject.request)))
             except InvalidScope as error:
-                return await self._misconfigured(subject, error)
+                return await self.misconfigured(subject, error)
             if scope != subject.scope:
                 text = "nested idempotency layers have different scopes: exclude this route from the outer layer"
-                return await self._misconfigured(subject, ValueError(text))
+                return await self.misconfigured(subject, ValueError(text))
         is_stricter = OnLeaseOver.MARK_UNCERTAIN == options.on_lease_over != outer.asked.on_lease_over
         answer = await self.upgrade(subject, outer) if is_stricter else None
         outer.rejected = answer is not None
@@ -268,7 +262,7 @@ class Guard[R, C: Claim | AsyncClaim]:
                 "The request with this key was processed, but its response is no longer available.",
             )
         await self.call_hook(self.options.on_replayed, subject, "replayed")
-        return Answer(replayed(negotiate(stored, subject.accept_encoding)))
+        return Answer(replayed(negotiate(stored, subject.accept_encoding), self.options.response_headers))
 
     async def _restore(self, subject: Subject[R], stored: Response) -> Response | None:
         if self.options.restore is None:
@@ -296,7 +290,7 @@ class Guard[R, C: Claim | AsyncClaim]:
             return await self.replay(subject, None)
         problem = _problem_of(error)
         if problem is Problem.MISCONFIGURED:
-            refusal = await self._misconfigured(subject, error)
+            refusal = await self.misconfigured(subject, error)
             return None if fail_open and error.kind not in _NEVER_FAIL_OPEN else refusal
         await self.store_error(subject, problem, error)
         # Fail open only for outages. A quota error, overload or an unknown outcome means that the server is up.
@@ -314,7 +308,7 @@ class Guard[R, C: Claim | AsyncClaim]:
                 detail = "The idempotency check is temporarily unavailable. Retry with the same key."
         return await self.problem(subject.request, problem, detail, error.retry_after or 1)
 
-    async def _misconfigured(self, subject: Subject[R], error: Exception) -> Answer:
+    async def misconfigured(self, subject: Subject[R], error: Exception) -> Answer:
         await self.store_error(subject, Problem.MISCONFIGURED, error)
         return await self.problem(
             subject.request, Problem.MISCONFIGURED, "The server is misconfigured and cannot check idempotency keys."
@@ -410,6 +404,8 @@ class Execution[R, C: Claim | AsyncClaim]:
         guard, errors = self._guard, self.claim._claim.steps.errors()
         self.changed_nothing = False
         await self._abandon("a step is unresolved")
+        if isinstance(error, OpenTransaction):
+            return (await guard.misconfigured(self.subject, error)).response
         for each in errors:
             if isinstance(each, CallPending) or not isinstance(each, CONFLICTS):
                 await guard.store_error(self.subject, Problem.IN_FLIGHT, each)
@@ -431,13 +427,15 @@ class Execution[R, C: Claim | AsyncClaim]:
             return await self._end_unresolved(unresolved, response.status) or response
         refused = self._is_refusal(response)
         has_failed = self.commit_failed and not self.awaits_commit
-        if refused or self.rejected or has_failed or not self._stores(response.status):
+        is_stored = self._stores(response.status) and not self._may_refuse(response)
+        if refused or self.rejected or has_failed or not is_stored:
             self.changed_nothing = self.changed_nothing or refused
             await self._abandon(f"status {response.status}")
             if refused and not self.rejected and response.status in redirect.STATUSES:
                 await redirect.store(self._adapter, self.asked, self.subject.url, response)
             return response
-        transactions = [each for each in self.transactions if each.in_atomic_block and response.status < 400]
+        has_writes = response.status < 400 or bool(self.claim._claim.steps.uncommitted())
+        transactions = [each for each in self.transactions if each.in_atomic_block and has_writes]
         if not (transactions or self.awaits_commit):
             self.claim._claim.mark_done()
         whole = whole and len(response.body) <= self.max_response
@@ -463,6 +461,7 @@ class Execution[R, C: Claim | AsyncClaim]:
         return None
 
     async def _store(self, response: Response, record: Response | None) -> Response:
+        self.claim._claim.steps.end_work()
         if unresolved := self.claim._claim.steps.error():
             return await self._end_unresolved(unresolved, response.status) or response
         try:
@@ -474,10 +473,14 @@ class Execution[R, C: Claim | AsyncClaim]:
         return await self._lost(loss, record, response)
 
     def _is_refusal(self, response: Response) -> bool:
-        refuses = response.status in self.refusals and not self.commit_failed
+        refuses = response.status in self.refusals and not (self.commit_failed or self.handlers.body.has_started)
         if refuses and response.status in redirect.STATUSES:
             refuses = not self.started and redirect.is_routing(self.subject.url, response)
         return not self.claim_used and (self.rejected or refuses)
+
+    def _may_refuse(self, response: Response) -> bool:
+        """Whether this is a 401 or 429 that is never a result, even though the handler may have had an effect."""
+        return not self.claim_used and response.status in self.refusals and response.status >= 400
 
     def _stores(self, status: int) -> bool:
         try:
@@ -562,25 +565,6 @@ class Execution[R, C: Claim | AsyncClaim]:
         except ClaimlockError as error:
             # The lease will expire by itself.
             await self._guard.store_error(self.subject, Problem.UNAVAILABLE, error)
-
-
-@contextmanager
-def running(execution: Execution[Any, Any] | None, handler: object, claimed_here: bool) -> Iterator[None]:
-    """Surrounds a call of the handler. If it directly follows the claim, a busy ``@locked`` frees the key."""
-    if execution is None:
-        yield
-        return
-    call = execution.handlers.start()
-    execution.started, execution.rejected = True, False
-    try:
-        yield
-    except Exception as error:
-        # Freeing the key would discard an earlier attempt's checkpoint.
-        if claimed_here and refused_by(handler, error) and not execution.claim.checkpoint:
-            execution.rejected = True
-        raise
-    finally:
-        execution.handlers.running.discard(call)
 
 
 _PROBLEMS = {

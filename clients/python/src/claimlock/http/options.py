@@ -36,7 +36,8 @@ class MiddlewareSettings[R](TypedDict, total=False):
     required: bool
     """Whether to reject a request without a key (400). Default True. If False, it runs unprotected."""
     methods: Collection[str]
-    """The methods to protect. Default POST and PATCH; on one route, all except GET, HEAD, OPTIONS and TRACE."""
+    """The methods to protect. Default: POST, PATCH, and any other write that has a key; on one route, every write.
+    A write is any method except GET, HEAD, OPTIONS and TRACE."""
     header: str
     """Default ``Idempotency-Key``."""
     fingerprint: Callable[[R], Any]
@@ -45,9 +46,10 @@ class MiddlewareSettings[R](TypedDict, total=False):
     """Returns the operation name, at most 255 bytes. Default: ``METHOD path?query`` as sent."""
     stored_statuses: Statuses
     """Default: 200 to 499 without 408, 409, 425 and 429. Others are abandoned with effect UNKNOWN. Unless this is
-    set, a 401, 429 or routing redirect frees the key if the handler has not used its claim."""
+    set, a 401, 429 or routing redirect frees the key if the handler has not used its claim. Once the handler's own
+    body is known to have started, such a 401 or 429 is abandoned with effect UNKNOWN instead."""
     response_headers: HeaderFilter
-    """Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers."""
+    """Selects the response headers to store. Default: all except credentials, Date and hop-by-hop headers."""
     retention: Duration
     """How long a key is kept. Default 24 h."""
     response_retention: Duration
@@ -129,9 +131,10 @@ class Options[R]:
     problem_base: str = PROBLEM_BASE
     problem_body: Callable[[ProblemDetails, R], Any] | None = None
 
-    def protects(self, method: str) -> bool:
-        """Whether requests with this method are protected."""
-        return method in self.methods or (self.all_writes and method not in SAFE_METHODS)
+    def protects(self, method: str, *, has_key: bool = False) -> bool:
+        """Whether requests with this method are protected, with or without the key's header."""
+        any_write = self.all_writes or (has_key and self.methods is Options.methods)
+        return method in self.methods or (any_write and method not in SAFE_METHODS)
 
     @staticmethod
     def of(settings: MiddlewareSettings[R], *, all_writes: bool = False) -> Options[R]:
@@ -147,7 +150,7 @@ class Options[R]:
         if "methods" in given:
             given["methods"] = _methods(given["methods"])
         if "stored_statuses" in given:
-            given["stores"] = _statuses(given.pop("stored_statuses"))
+            given["stores"] = status_filter(given.pop("stored_statuses"))
             given["refusals"] = frozenset()
         for name in ("scope", "problem_body"):
             if given.get(name) is not None and not callable(given[name]):
@@ -186,7 +189,8 @@ def _methods(value: Any) -> frozenset[str]:
     return frozenset(method.upper() for method in value)
 
 
-def _statuses(value: Statuses) -> Callable[[int], bool]:
+def status_filter(value: Statuses) -> Callable[[int], bool]:
+    """Parses ``stored_statuses``."""
     if callable(value):
         return value
     return frozenset(value).__contains__

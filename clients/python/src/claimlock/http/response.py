@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
+from .._core.idempotency.credentials import CREDENTIAL_HEADERS
 from ..request import Response
 
 #: A header's name and value.
@@ -29,7 +30,9 @@ _NEVER_STORED = frozenset(
     }
 )
 # Valid only for the first response, so stored only if a filter keeps them.
-_OMITTED_BY_DEFAULT = frozenset({"set-cookie", "date"})
+_OMITTED_BY_DEFAULT = CREDENTIAL_HEADERS | {"date"}
+# The gateway's own record of the request's host.
+_GATEWAY_HOST = "claimlock-host-sha256"
 
 
 def stored_headers(headers: Iterable[Header], keep: HeaderFilter | None = None) -> list[Header]:
@@ -66,9 +69,16 @@ def sized(response: Response) -> Response:
     return replace(response, headers=headers)
 
 
-def replayed(response: Response) -> Response:
-    """Prepares a stored response for replay."""
-    return sized(replace(response, headers=[*response.headers, (REPLAYED, b"true")]))
+def replayed(response: Response, keep: HeaderFilter | None) -> Response:
+    """Prepares a stored response for replay. Another version or layer may have stored a credential in it."""
+    headers = [header for header in response.headers if _is_replayed(header[0].lower(), keep)]
+    return sized(replace(response, headers=[*headers, (REPLAYED, b"true")]))
+
+
+def _is_replayed(name: str, keep: HeaderFilter | None) -> bool:
+    if name in CREDENTIAL_HEADERS:
+        return keep is not None and keep(name, False)
+    return name != _GATEWAY_HOST
 
 
 def is_cors(name: str) -> bool:

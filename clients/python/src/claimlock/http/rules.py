@@ -51,8 +51,3 @@ class Rules[R]:
             if rule.matches(path):
                 return guard
         return self._default
-
-    def guard_of(self, method: str, path: str) -> Guard[R, Any] | None:
-        """None if the request is exempt."""
-        guard = self.match(path)
-        return guard if guard is not None and method in guard.options.methods else None

@@ -14,6 +14,7 @@ from ..aio import AsyncClaim
 from ..client import Claim
 from ..errors import CallFailed, ClaimlockError
 from ..request import Effect
+from .handler_body import HandlerBody
 
 #: The key under which routes find the ``Handlers`` in the ASGI scope.
 HANDLERS = "claimlock.handlers"
@@ -30,6 +31,7 @@ class Handlers:
 
     def __init__(self) -> None:
         self.running: set[object] = set()
+        self.body = HandlerBody()
         self.has_succeeded = False
         self.was_cancelled = False
         self.may_start = True
@@ -82,6 +84,8 @@ def watch_handlers(route_class: Any) -> None:
         if (handlers := scope.get(HANDLERS)) is None:
             return await original(self, scope, receive, send)  # type: ignore[no-any-return]
         call = handlers.start()
+        is_class = isinstance(self.endpoint, type)
+        handlers.body.expect(getattr(self.endpoint, scope["method"].lower(), None) if is_class else self.endpoint)
 
         async def respond(message: Any) -> None:
             if message["type"] == "http.response.start":

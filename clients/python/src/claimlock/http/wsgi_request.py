@@ -15,13 +15,22 @@ def incoming_of[R](request: R, environ: Mapping[str, Any], operation: str | None
     """Describes a request without reading its body."""
 
     def header(name: str) -> list[bytes]:
-        value = environ.get(f"HTTP_{name.upper().replace('-', '_')}")
+        value = environ.get(_variable(name))
         return [] if value is None else [value.encode("latin-1")]
 
     if operation:
         return Incoming(request, operation, header)
     scheme, target = environ.get("wsgi.url_scheme", "http"), _target(environ)
     return Incoming(request, operation_of(environ["REQUEST_METHOD"], target), header, scheme=scheme, target=target)
+
+
+def has_header(environ: Mapping[str, Any], name: str) -> bool:
+    """Whether the request has this header, with any value."""
+    return _variable(name) in environ
+
+
+def _variable(header: str) -> str:
+    return f"HTTP_{header.upper().replace('-', '_')}"
 
 
 def _target(environ: Mapping[str, Any]) -> str:
