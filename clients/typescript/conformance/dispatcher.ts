@@ -41,8 +41,6 @@ class WorkFailed extends Error {}
 interface Held {
   readonly claim?: Claim;
   readonly lock?: HeldLock | HeldLockGroup;
-  /** Outlives the driver. */
-  readonly isFixed?: boolean;
   lingers?: boolean;
   readonly finish?: (response: StoredResponse) => void;
   readonly fail?: (error: Error) => void;
@@ -72,20 +70,14 @@ export class Dispatcher {
     return done.finally(() => this.#running.delete(id));
   }
 
-  /** Cancels all commands, and releases or abandons everything held, except fixed locks. */
+  /** Cancels all commands, and closes the client. */
   async close(limit: number): Promise<void> {
     const running = [...this.#running.values()];
     for (const { controller } of running) {
       controller.abort();
     }
-    const disposed = [...this.#held.values()]
-      .filter(({ isFixed }) => !isFixed)
-      .map(async ({ claim, lock }) => {
-        // Handles with running work are cleaned up by their command.
-        await Promise.allSettled([claim?.[Symbol.asyncDispose](), lock?.[Symbol.asyncDispose]()]);
-      });
     await Promise.race([
-      Promise.all([...disposed, ...running.map(({ done }) => done)]),
+      Promise.all(running.map(({ done }) => done)),
       new Promise((resolve) => setTimeout(resolve, limit).unref()),
     ]);
     await this.#client.close({ timeout: limit });
@@ -146,7 +138,7 @@ export class Dispatcher {
       case "adopt":
         return unlessLost(async () => {
           const lock = await this.#client.adoptLock(String(command.ticket), { signal });
-          return this.#acquired(command, lock, { isFixed: true });
+          return this.#acquired(command, lock);
         });
       case "finish":
         return this.#finish(command);
@@ -249,7 +241,7 @@ export class Dispatcher {
         // Unlike `tryLock`, `lock` reports the holders.
         const wait = command.do === "lock" ? options.wait : 0;
         const lock = await this.#client.lock(resource, { ...options, wait });
-        return this.#acquired(command, lock, { isFixed: !options.renew });
+        return this.#acquired(command, lock);
       } catch (error) {
         if (error instanceof LockHeld) {
           const holders = error.holders.map(({ holder, fencingToken }) => ({
@@ -263,8 +255,8 @@ export class Dispatcher {
     });
   }
 
-  #acquired(command: Json, lock: HeldLock, { isFixed }: { isFixed: boolean }): Json {
-    this.#held.set(nameOf(command), { lock, isFixed });
+  #acquired(command: Json, lock: HeldLock): Json {
+    this.#held.set(nameOf(command), { lock });
     return { outcome: "acquired", token: lock.token, fencingToken: String(lock.fencingToken) };
   }
 
@@ -278,11 +270,14 @@ export class Dispatcher {
   }
 
   async #lockAll(command: Json, signal: AbortSignal): Promise<Json> {
-    const resources = (command.resources as Json[]).map((one) => ({ ...lockOf(one), resource: String(one.resource) }));
+    const resources = (command.resources as Json[]).map((one) => {
+      const { mode, maxHolders } = lockOf(one);
+      return { resource: String(one.resource), mode, maxHolders };
+    });
     const options = { ...lockOf(command), mode: undefined, signal };
     try {
       const lock = await this.#client.lockAll(resources, options);
-      this.#held.set(nameOf(command), { lock, isFixed: !options.renew });
+      this.#held.set(nameOf(command), { lock });
       const tokens = Array.from(lock.fencingTokens, ([resource, token]) => [resource, String(token)]);
       return { outcome: "acquired", fencingTokens: Object.fromEntries(tokens) };
     } catch (error) {

@@ -4,7 +4,13 @@
 import { Claimlock } from "../src/index.js";
 import { Dispatcher, type Json } from "./dispatcher.js";
 
-const client = Claimlock.fromEnv({ pipeline: Boolean(process.env.CLAIMLOCK_PIPELINE) });
+let client: Claimlock;
+try {
+  client = Claimlock.fromEnv({ pipeline: Boolean(process.env.CLAIMLOCK_PIPELINE) });
+} catch (error) {
+  console.error(String(error));
+  process.exit(2);
+}
 const dispatcher = new Dispatcher(client, (line) => process.stdout.write(`${JSON.stringify(line)}\n`));
 
 /** `node:readline` also ends a line at U+2028 and U+2029, which JSON strings may contain. */

@@ -4,6 +4,7 @@ import {
   type ClaimRequest,
   type Effect,
   type Leader,
+  type LeaseOverPolicyName,
   type LockOptions,
   StoredResponse,
 } from "../src/index.js";
@@ -14,12 +15,12 @@ export type Json = Record<string, unknown>;
 export function claimOf(command: Json): ClaimRequest {
   return {
     key: String(command.key),
-    scope: text(command.scope),
+    ...("scope" in command && { scope: command.scope as string }),
     operation: text(command.operation),
     jsonBody: text(command.json),
     body: bytes(command.body),
     fingerprint: bytes(command.fingerprint),
-    onLeaseOver: command.onLeaseOver === "MARK_UNCERTAIN" ? "markUncertain" : "takeOver",
+    onLeaseOver: command.onLeaseOver as LeaseOverPolicyName,
     retention: number(command.retentionMs),
     ...grantOptions(command),
   };

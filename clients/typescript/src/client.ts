@@ -35,6 +35,7 @@ import { type AcquiredLock, acquire, adopt } from "./lock.js";
 import { acquireAll, type LockGroup } from "./lock-group.js";
 import { resolveSettings, type Settings, settingsFromEnv } from "./settings.js";
 import { RpcClient } from "./transport/rpc-client.js";
+import { checkLockOptions } from "./transport/wire.js";
 import type {
   Attempt,
   CallOptions,
@@ -55,6 +56,7 @@ import type {
   Reference,
   TryLockOptions,
 } from "./types.js";
+import { CALL_OPTIONS, checkOptions } from "./util/check-options.js";
 import { checkWork, generatorError } from "./util/check-work.js";
 import { Cancellation, onAbort } from "./util/signals.js";
 import { now, withTimeout } from "./util/time.js";
@@ -74,9 +76,9 @@ export class Claimlock implements AsyncDisposable {
   readonly #context: Context;
 
   /**
-   * Creates a client, ignoring environment variables.
+   * Creates a client from `settings`. Of the environment variables, only `CLAIMLOCK_INSECURE` applies.
    *
-   * @throws ClaimlockError of kind `INVALID` if the settings are invalid.
+   * @throws ClaimlockError of kind `INVALID` if the settings are invalid, or omit `tenant` while `CLAIMLOCK_TENANT` is set.
    */
   constructor(settings: Settings = {}) {
     const rpc = new RpcClient(resolveSettings(settings));
@@ -108,8 +110,8 @@ export class Claimlock implements AsyncDisposable {
    * Runs `work` and stores its result, or replays the result already stored for the key.
    *
    * The result can be a {@link StoredResponse}, a fetch `Response`, or JSON, which may contain Map, Set, bigint, bytes
-   * and Error. The first caller receives the same decoded copy as a replay. Pass a {@link Reference} to store an ID
-   * instead.
+   * and Error. The first caller receives the same decoded copy as a replay, plus a response's credential headers, such as
+   * `Set-Cookie`, which are never stored. Pass a {@link Reference} to store an ID instead.
    *
    * Aborting the request's signal before the work starts abandons the claim. After that, it aborts the claim's signal,
    * and the call waits for the work.
@@ -141,6 +143,7 @@ export class Claimlock implements AsyncDisposable {
     resource: string,
     options: TryLockOptions<Renew> = {},
   ): Promise<LockFor<Renew> | undefined> {
+    checkLockOptions(options);
     const acquired = await acquire(this.#context, resource, { ...options, wait: 0 });
     return acquired instanceof LockHeld ? undefined : acquired;
   }
@@ -220,7 +223,8 @@ export class Claimlock implements AsyncDisposable {
   }
 
   /** Returns the current leader, or null if there is none. */
-  leader(name: string, options: CallOptions = {}): Promise<Leader | null> {
+  async leader(name: string, options: CallOptions = {}): Promise<Leader | null> {
+    checkOptions("leader", options, CALL_OPTIONS);
     return watch(this.#context, name, options);
   }
 
@@ -319,6 +323,7 @@ export class Claimlock implements AsyncDisposable {
    * @param options - `timeout`: the maximum wait in milliseconds. Default: unlimited.
    */
   async close(options: { timeout?: number } = {}): Promise<void> {
+    checkOptions("close", options, ["timeout"]);
     const { rpc, keepAlive, background, lateWrites } = this.#context;
     this.#context.closing.abort();
     if (defaultClient === this) {
@@ -343,6 +348,7 @@ export class Claimlock implements AsyncDisposable {
   }
 
   async #acquire(resource: string, options: LockOptions): Promise<AcquiredLock> {
+    checkLockOptions(options);
     const { wait = Number.POSITIVE_INFINITY } = options;
     const acquired = await acquire(this.#context, resource, { ...options, wait });
     if (acquired instanceof LockHeld) {
@@ -356,6 +362,7 @@ export class Claimlock implements AsyncDisposable {
     message: MessageInitShape<I>,
     options?: CallOptions,
   ): Promise<MessageShape<O>> {
+    checkOptions("call", options, CALL_OPTIONS);
     const { rpc } = this.#context;
     const complete = create(method.input, message) as MessageShape<I> & { tenant: string };
     complete.tenant ||= rpc.settings.tenant;

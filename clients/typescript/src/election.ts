@@ -8,11 +8,12 @@ import { DRAINING } from "./transport/failure.js";
 import { clientClosed, type RpcOptions } from "./transport/rpc-client.js";
 import { lockName } from "./transport/wire.js";
 import type { Leader, LeaderWork, LeadOptions, LockOptions, ObserveOptions } from "./types.js";
+import { checkOptions } from "./util/check-options.js";
 import { checkWork, generatorError } from "./util/check-work.js";
+import { escapeControls } from "./util/escape-controls.js";
 import { invalid } from "./util/invalid-argument.js";
 import { onAbort } from "./util/signals.js";
 import { DeadlineTimer, now, sleep, throwIfAborted, toWire } from "./util/time.js";
-import { warnOfUnknown } from "./util/warnings.js";
 
 const { watchLock } = CoordinationService.method;
 const MIN_PAUSE = 100;
@@ -24,7 +25,7 @@ export async function lead<T>(context: Context, name: string, work: LeaderWork<T
   if ((options as LockOptions).renew === false) {
     throw invalid("renew", "an election cannot have a fixed lease; use a lock instead");
   }
-  warnOfUnknown("lead", options, ["holder", "lease", "lockDelay", "endOnClose", "grace", "signal", "onError"]);
+  checkOptions("lead", options, ["holder", "lease", "lockDelay", "endOnClose", "grace", "signal", "onError"]);
   const { holder, lease = 15_000, lockDelay, endOnClose, grace = 30_000, signal } = options;
   toWire(grace === Infinity ? 0 : grace, "grace");
   const report = reporter(name, options);
@@ -81,6 +82,7 @@ export async function watch({ rpc }: Context, name: string, options: RpcOptions,
 }
 
 export async function* observe(context: Context, name: string, options: ObserveOptions): AsyncGenerator<Leader | null> {
+  checkOptions("observe", options, ["signal", "onError"]);
   const report = reporter(name, options);
   let known: bigint | undefined;
   const poll = (signal: AbortSignal) => watch(context, name, { signal, onOutage: report }, known);
@@ -123,7 +125,8 @@ async function attempt<T>(
 
 /** A callback that throws or rejects must not end the election. */
 function reporter(name: string, { onError }: ObserveOptions): (error: unknown) => void {
-  const warn = (error: unknown) => process.emitWarning(`election "${name}": ${inspect(error)}`, "ClaimlockWarning");
+  const warn = (error: unknown) =>
+    process.emitWarning(`election "${escapeControls(name)}": ${inspect(error)}`, "ClaimlockWarning");
   return (error) => void (async () => (onError ?? warn)(error))().catch(warn);
 }
 

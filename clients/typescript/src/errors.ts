@@ -1,4 +1,5 @@
 import { shareClasses } from "./util/copies.js";
+import { escapeControls } from "./util/escape-controls.js";
 
 /**
  * The category of an error.
@@ -60,7 +61,7 @@ export interface ErrorDetails {
   cause?: unknown;
 }
 
-/** The base class of the client's errors. */
+/** The base class of the client's errors. Control characters are escaped in its message, but not in its properties. */
 export class ClaimlockError extends Error {
   override name = "ClaimlockError";
   /** The error category. */
@@ -75,7 +76,10 @@ export class ClaimlockError extends Error {
   readonly nothingHappened: boolean;
 
   constructor(kind: ErrorKind, message: string, details: ErrorDetails = {}) {
-    super(message, "cause" in details ? { cause: details.cause } : undefined);
+    super(
+      kind === "NO_EFFECT" ? message : escapeControls(message),
+      "cause" in details ? { cause: details.cause } : undefined,
+    );
     this.kind = kind;
     this.reason = details.reason ?? "";
     this.retryAfter = details.retryAfter;
@@ -217,7 +221,7 @@ export class CallPending extends InFlight {
 
   constructor(name: string, reference: string, options: { cause?: unknown } = {}) {
     super("", { retryAfter: 1000, leaseLeft: 0 });
-    this.message = `call ${JSON.stringify(name)} with reference ${reference} is pending: its outcome is unknown; retry with the same key`;
+    this.message = `call ${escapeControls(JSON.stringify(name))} with reference ${reference} is pending: its outcome is unknown; retry with the same key`;
     this.reference = reference;
     this.cause = options.cause;
   }

@@ -6,8 +6,9 @@ import { WaitBudget } from "./lease/pending-grant.js";
 import { checkOnRead } from "./lease/renewer.js";
 import { type AcquiredLock, acquire, checkFixed } from "./lock.js";
 import { detached } from "./transport/trace.js";
-import { lockName } from "./transport/wire.js";
+import { checkLockOptions, lockName } from "./transport/wire.js";
 import type { CallOptions, FixedLockGroup, LockOptions, LockResource } from "./types.js";
+import { CALL_OPTIONS, checkOptions } from "./util/check-options.js";
 import { invalid } from "./util/invalid-argument.js";
 import { Cancellation, onAbort } from "./util/signals.js";
 import { now, sleep, throwIfAborted } from "./util/time.js";
@@ -20,6 +21,7 @@ interface Member extends Pick<LockOptions, "mode" | "maxHolders"> {
 }
 
 export async function acquireAll(context: Context, resources: readonly LockResource[], options: LockOptions) {
+  checkLockOptions(options);
   const unsupported = (["token", "holdAtLeast", "mode", "maxHolders"] as const).find((name) => options[name]);
   if (unsupported !== undefined) {
     throw invalid(unsupported, "cannot be set for a whole lock group");
@@ -93,6 +95,7 @@ function inByteOrder(resources: readonly LockResource[]): Member[] {
     if (typeof resource !== "string") {
       throw invalid("resources", `expected a name at index ${index}, got ${resource}`);
     }
+    checkOptions("lockAll member", typeof entry === "string" ? undefined : entry, ["resource", "mode", "maxHolders"]);
     const name = lockName(resource);
     const member = { mode: mode ?? "exclusive", maxHolders: maxHolders ?? 0 };
     const earlier = members.get(name);
@@ -111,34 +114,50 @@ function inByteOrder(resources: readonly LockResource[]): Member[] {
   return [...members].sort(([a], [b]) => (a < b ? -1 : 1)).map(([, member]) => member);
 }
 
+/**
+ * Aborts `controller` at the first loss, and leaves the other locks. Returns a function that reads that loss. Its
+ * listeners last as long as the leases, so they refer to no handle of a fixed lease, which retains an async context.
+ */
+function forwardLoss(locks: readonly AcquiredLock[], controller: AbortController): () => LeaseLost | undefined {
+  const renewers = locks.map((lock) => lock.grant.renewer);
+  const renewed = locks.filter((lock) => !lock.isFixed);
+  let first: LeaseLost | undefined;
+  const loss = () => first ?? renewers.find((renewer) => renewer.loss)?.loss;
+  checkOnRead(controller.signal, loss);
+  for (const { signal } of renewers) {
+    signal.throwIfAborted();
+    onAbort(signal, () => {
+      if (first !== undefined) {
+        return;
+      }
+      first = signal.reason;
+      controller.abort(first);
+      // Deferred, because a closing client must reach every `endOnClose` lease before it is detached.
+      queueMicrotask(() => {
+        renewers.forEach((renewer) => void renewer.stop());
+        renewed.forEach((lock) => void lock.leave());
+      });
+    });
+  }
+  return loss;
+}
+
 export class LockGroup implements FixedLockGroup {
   readonly #locks: readonly AcquiredLock[];
   readonly #controller = new AbortController();
   readonly signal: AbortSignal = this.#controller.signal;
   readonly fencingTokens: ReadonlyMap<string, bigint>;
-  #loss: LeaseLost | undefined;
+  readonly #firstLoss: () => LeaseLost | undefined;
   #isSettled = false;
 
   constructor(locks: readonly AcquiredLock[], fencingTokens: ReadonlyMap<string, bigint>) {
     this.#locks = locks;
     this.fencingTokens = fencingTokens;
-    checkOnRead(this.signal, () => this.loss);
-    for (const { signal } of locks) {
-      signal.throwIfAborted();
-      onAbort(signal, () => {
-        if (this.#loss !== undefined) {
-          return;
-        }
-        this.#loss = signal.reason;
-        this.interrupt(this.#loss);
-        // Deferred, because a closing client must reach every `endOnClose` lease before it is detached.
-        queueMicrotask(() => locks.forEach((lock) => void lock.leave()));
-      });
-    }
+    this.#firstLoss = forwardLoss(locks, this.#controller);
   }
 
   get loss(): LeaseLost | undefined {
-    return this.#loss ?? this.#locks.find((lock) => lock.loss)?.loss;
+    return this.#firstLoss();
   }
 
   fence(transaction: Database, options?: TransactionOptions): Promise<void> {
@@ -164,6 +183,7 @@ export class LockGroup implements FixedLockGroup {
   }
 
   async release(options?: CallOptions): Promise<void> {
+    checkOptions("release", options, CALL_OPTIONS);
     this.#isSettled = true;
     return this.#callAll((lock) => lock.release(options));
   }

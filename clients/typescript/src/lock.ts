@@ -16,13 +16,14 @@ import {
 } from "./gen/claimlock/v1/coordination_pb.js";
 import { lostAtClose, ManagedLease } from "./lease/keep-alive.js";
 import { afterGrant, DEFAULT_LEASE, isStale, requestWithRollback, WaitBudget } from "./lease/pending-grant.js";
-import { LeaseRenewer, type Renewal } from "./lease/renewer.js";
+import { LeaseRenewer, type LeaseTerms, type Renewal } from "./lease/renewer.js";
 import { newToken } from "./lease/tokens.js";
 import { formatTicket, parseTicket } from "./lock-ticket.js";
 import { toLeaseLost, unknownOutcome } from "./transport/failure.js";
 import type { RpcOptions } from "./transport/rpc-client.js";
 import { lockHolder, lockRequest } from "./transport/wire.js";
 import type { CallOptions, FixedLock, LockOptions } from "./types.js";
+import { CALL_OPTIONS, checkOptions } from "./util/check-options.js";
 import { invalid } from "./util/invalid-argument.js";
 import { onAbort, withAnySignal } from "./util/signals.js";
 import { fromWire, now, toWire } from "./util/time.js";
@@ -66,12 +67,13 @@ export function checkFixed({ renew, lease, endOnClose }: LockOptions): boolean {
 
 /** Adopts a lock by renewing it. AcquireLock could grant an expired lock anew. */
 export async function adopt(context: Context, ticket: string, options: CallOptions): Promise<AcquiredLock> {
+  checkOptions("adoptLock", options, CALL_OPTIONS);
   const { rpc } = context;
   const { tenant, resource, token, mode, lease } = parseTicket(ticket);
-  const message = lockRequest(resource, { mode, lease }, tenant || rpc.settings.tenant, token);
+  const message = lockRequest(resource, { mode, lease, renew: false }, tenant || rpc.settings.tenant, token);
   const sent = now();
   const request = create(RenewLockRequestSchema, { ...nameOf(message), lease: message.lease });
-  const { outcome } = await rpc.call(renewLock, request, { timeout: options.timeout, signal: options.signal });
+  const { outcome } = await rpc.call(renewLock, request, options);
   if (outcome.case !== "renewed") {
     throw outcome.case === "lost" ? toLeaseLost(outcome.value, describeLock(resource)) : unknownOutcome("RenewLock");
   }
@@ -166,12 +168,7 @@ export class AcquiredLock implements FixedLock {
       renewImmediately: endOnClose,
     };
     if (renew === false) {
-      const renewer = new LeaseRenewer(terms);
-      if (!renewer.stopped.aborted) {
-        const unlisten = onAbort(context.closed, () => renewer.giveUp(lostAtClose(label)));
-        onAbort(renewer.stopped, unlisten);
-      }
-      this.#renewer = renewer;
+      this.#renewer = fixedLease(context, terms, this);
     } else {
       this.#managed = new ManagedLease(
         context.keepAlive,
@@ -179,6 +176,7 @@ export class AcquiredLock implements FixedLock {
           label,
           reference: { tenant, kind: { case: "lock", value: { resource, lockToken } } },
           lease,
+          // The default delay does not count, because the server may have reduced it.
           endOnClose: endOnClose ? { delay: fromWire(lockDelay) } : undefined,
         },
         terms,
@@ -188,7 +186,7 @@ export class AcquiredLock implements FixedLock {
     }
   }
 
-  get #isFixed(): boolean {
+  get isFixed(): boolean {
     return this.#managed === undefined;
   }
 
@@ -233,6 +231,7 @@ export class AcquiredLock implements FixedLock {
     this.#renewer.keepProcessAlive();
     if (this.#managed !== undefined) {
       this.#managed.work = working;
+      this.#managed.release = () => this.sendRelease();
     }
     return working;
   }
@@ -242,7 +241,9 @@ export class AcquiredLock implements FixedLock {
     this.#renewer.interrupt(reason);
   }
 
-  async renew(lease?: number, { timeout, signal }: RpcOptions = {}): Promise<number> {
+  async renew(lease?: number, options: RpcOptions = {}): Promise<number> {
+    checkOptions("renew", options, CALL_OPTIONS);
+    const { timeout, signal } = options;
     const renewer = this.#renewer;
     renewer.throwIfNotHeld();
     const sent = now();
@@ -258,12 +259,13 @@ export class AcquiredLock implements FixedLock {
 
   async #sendRenewal(milliseconds: number | undefined, options: CallOptions): Promise<Renewal> {
     const lease = toWire(milliseconds, "lease") ?? this.#message.lease;
-    const request = create(RenewLockRequestSchema, { ...nameOf(this.#message), lease });
+    const hasDefaultLockDelay = this.#message.defaultLockDelay !== undefined;
+    const request = create(RenewLockRequestSchema, { ...nameOf(this.#message), lease, hasDefaultLockDelay });
     return parseRenewal(await this.#context.rpc.call(renewLock, request, options), this.#label);
   }
 
   handOver(): string {
-    if (!this.#isFixed) {
+    if (!this.isFixed) {
       throw invalid("renew", "only a lock acquired with renew: false can be handed over");
     }
     this.#renewer.throwIfNotHeld();
@@ -273,11 +275,12 @@ export class AcquiredLock implements FixedLock {
   }
 
   async release(options?: CallOptions): Promise<{ readonly freeIn: number }> {
+    checkOptions("release", options, CALL_OPTIONS);
     if (this.#isHandedOver) {
       return { freeIn: 0 };
     }
     // A release would skip the lock delay. The clock covers a lock that was left, which reports no loss.
-    if (this.#isFixed && (this.loss !== undefined || this.#renewer.timeLeft === 0)) {
+    if (this.isFixed && (this.loss !== undefined || this.#renewer.timeLeft === 0)) {
       this.leave();
       this.#renewer.throwIfNotHeld();
     }
@@ -332,6 +335,17 @@ export class AcquiredLock implements FixedLock {
       // The release failed, but no loss is known. The lease will expire.
     }
   }
+}
+
+/** A separate function, because a closure in the handle's constructor would keep a dropped handle alive. */
+function fixedLease({ closed }: Context, terms: LeaseTerms, handle: object): LeaseRenewer {
+  const renewer = new LeaseRenewer(terms);
+  renewer.tieContextTo(handle);
+  if (!renewer.stopped.aborted) {
+    const unlisten = onAbort(closed, () => renewer.giveUp(lostAtClose(terms.label)));
+    onAbort(renewer.stopped, unlisten);
+  }
+  return renewer;
 }
 
 function describeLock(resource: string): string {

@@ -1,8 +1,8 @@
 import { ClaimlockError } from "./errors.js";
 import { Credential } from "./transport/credential.js";
 import { TlsFiles } from "./transport/tls-files.js";
+import { checkOptions } from "./util/check-options.js";
 import { readTextFile } from "./util/text-file.js";
-import { warnOfUnknown } from "./util/warnings.js";
 
 /** Client connection settings. */
 export interface Settings {
@@ -11,7 +11,7 @@ export interface Settings {
    * Default: `http://127.0.0.1:7420`.
    */
   endpoint?: string | undefined;
-  /** The tenant that owns the keys and locks. Default: the credential's tenant, or `default`. */
+  /** The tenant that owns the keys and locks. If it is unset or empty: the credential's tenant, or `default`. */
   tenant?: string | undefined;
   /** A bearer token. */
   credential?: string | undefined;
@@ -23,6 +23,11 @@ export interface Settings {
   clientCertFile?: string | undefined;
   /** A PEM file with the client's private key. */
   clientKeyFile?: string | undefined;
+  /**
+   * Allow a credential or TLS file with an `http://` endpoint that is not loopback, as in a service mesh that encrypts
+   * the traffic. `CLAIMLOCK_INSECURE=true` also allows it. Default: false.
+   */
+  insecure?: boolean | undefined;
   /** The timeout of each call in milliseconds, in addition to any wait. Default: 10 s. */
   callTimeout?: number | undefined;
   /** Multiplex calls over shared streams, which uses far less CPU at high concurrency. Default: false. */
@@ -40,6 +45,10 @@ export interface Settings {
 export interface ResolvedSettings {
   readonly endpoints: readonly URL[];
   readonly tenant: string;
+  /** Whether the tenant was given, even as empty. */
+  readonly isTenantConfigured: boolean;
+  /** The variables that are set, but were not read, and whose options are unset. */
+  readonly ignoredVariables: readonly string[];
   readonly credential: Credential;
   /** Set if the endpoints use TLS. */
   readonly tls: TlsFiles | undefined;
@@ -51,6 +60,16 @@ export interface ResolvedSettings {
 
 const ENDPOINT = "http://127.0.0.1:7420";
 const CALL_TIMEOUT = 10_000;
+/** The settings that are meant for an encrypted connection, and their variables. */
+const SECURITY_VARIABLES = [
+  ["credential", "CLAIMLOCK_CREDENTIAL"],
+  ["credentialFile", "CLAIMLOCK_CREDENTIAL_FILE"],
+  ["caFile", "CLAIMLOCK_CA_FILE"],
+  ["clientCertFile", "CLAIMLOCK_CLIENT_CERT_FILE"],
+  ["clientKeyFile", "CLAIMLOCK_CLIENT_KEY_FILE"],
+] as const;
+/** A loopback or unspecified address, in the canonical form of `URL.hostname`. */
+const LOCAL_HOST = /^(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1?\]|\[::ffff:7f[\da-f]{2}:[\da-f]+\])$/;
 
 /** Reads the `CLAIMLOCK_*` variables common to all clients. */
 export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = process.env): Settings {
@@ -60,13 +79,15 @@ export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = pr
   return {
     ...overrides,
     endpoint: overrides.endpoint ?? variable("ENDPOINT"),
-    tenant: overrides.tenant ?? variable("TENANT"),
+    // An empty tenant counts as configured.
+    tenant: overrides.tenant ?? env.CLAIMLOCK_TENANT,
     credential: hasCredential ? overrides.credential : variable("CREDENTIAL"),
     credentialFile: hasCredential ? overrides.credentialFile : variable("CREDENTIAL_FILE"),
     caFile: overrides.caFile ?? variable("CA_FILE"),
     clientCertFile: overrides.clientCertFile ?? variable("CLIENT_CERT_FILE"),
     clientKeyFile: overrides.clientKeyFile ?? variable("CLIENT_KEY_FILE"),
     callTimeout: overrides.callTimeout ?? duration(variable("CALL_TIMEOUT")),
+    insecure: overrides.insecure,
     pipeline: overrides.pipeline,
     loadShedding: overrides.loadShedding,
     traceparent: overrides.traceparent,
@@ -74,8 +95,20 @@ export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = pr
 }
 
 /** @throws ClaimlockError if the settings are invalid. */
-export function resolveSettings(settings: Settings): ResolvedSettings {
-  warnOfUnknown("client", settings, Object.keys(settingsFromEnv({}, {})));
+export function resolveSettings(settings: Settings, env: NodeJS.ProcessEnv = process.env): ResolvedSettings {
+  checkOptions("client", settings, Object.keys(settingsFromEnv({}, {})));
+  const isTenantConfigured = settings.tenant !== undefined && settings.tenant !== null;
+  if (!isTenantConfigured && env.CLAIMLOCK_TENANT) {
+    throw settingsError(
+      "CLAIMLOCK_TENANT is set, but new Claimlock() does not read it, so this client would not share keys and locks " +
+        'with those that do. Add tenant: "" to keep its current tenant and stored keys, or ' +
+        "tenant: process.env.CLAIMLOCK_TENANT to move to that tenant",
+    );
+  }
+  const endpoints = endpointList(settings.endpoint ?? ENDPOINT);
+  if (settings.insecure !== true && !/^(true|yes|on|1)$/i.test(env.CLAIMLOCK_INSECURE ?? "")) {
+    refusePlaintext(settings, endpoints);
+  }
   const { callTimeout = CALL_TIMEOUT, traceparent } = settings;
   if (!Number.isFinite(callTimeout) || callTimeout <= 0) {
     throw settingsError(`callTimeout must be a positive number of milliseconds, got ${callTimeout}`);
@@ -88,10 +121,11 @@ export function resolveSettings(settings: Settings): ResolvedSettings {
   if (typeof traceparent === "string") {
     checkHeaderValue("traceparent", traceparent);
   }
-  const endpoints = endpointList(settings.endpoint ?? ENDPOINT);
   return {
     endpoints,
     tenant: settings.tenant ?? "",
+    isTenantConfigured,
+    ignoredVariables: ignoredVariables(settings, env),
     credential: credential(settings),
     tls: endpoints[0]?.protocol === "https:" ? tls : undefined,
     callTimeout,
@@ -99,6 +133,27 @@ export function resolveSettings(settings: Settings): ResolvedSettings {
     loadShedding: settings.loadShedding ?? true,
     traceparent: typeof traceparent === "function" ? () => safeTraceparent(traceparent) : () => traceparent,
   };
+}
+
+function refusePlaintext(settings: Settings, endpoints: readonly URL[]): void {
+  const remote = endpoints.find(({ protocol, hostname }) => protocol === "http:" && !LOCAL_HOST.test(hostname));
+  const [option, variable] = SECURITY_VARIABLES.find(([option]) => settings[option]) ?? [];
+  if (remote !== undefined && option !== undefined) {
+    throw settingsError(
+      `${option} (${variable}) is set, but ${remote.origin} is not encrypted and not a loopback address; use https://, ` +
+        "or add insecure: true (CLAIMLOCK_INSECURE=true) if the network protects the traffic",
+    );
+  }
+}
+
+function ignoredVariables(settings: Settings, env: NodeJS.ProcessEnv): string[] {
+  const given = { ...settings };
+  // Either credential option overrides both credential variables.
+  given.credential ??= settings.credentialFile;
+  given.credentialFile ??= settings.credential;
+  return [["endpoint", "CLAIMLOCK_ENDPOINT"] as const, ...SECURITY_VARIABLES]
+    .filter(([option, variable]) => env[variable] && given[option] === undefined)
+    .map(([, variable]) => variable);
 }
 
 function credential({ credential, credentialFile }: Settings): Credential {

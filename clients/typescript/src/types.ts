@@ -60,8 +60,11 @@ export interface GrantOptions {
 export interface ClaimRequest extends GrantOptions {
   /** The idempotency key, 1 to 255 printable ASCII characters. */
   key: string;
-  /** The key's namespace, such as a user ID. At most 255 printable ASCII characters. */
-  scope?: string | undefined;
+  /**
+   * The key's namespace, such as a user ID. At most 255 printable ASCII characters. Omit it, or pass `""`, for a key that
+   * all callers share. `undefined` and `null` are refused, as is text such as `"undefined"` or `"[object Object]"`.
+   */
+  scope?: string;
   /** A name such as `POST /v1/charges`, at most 255 bytes. Reusing a key for another operation is a mismatch. */
   operation?: string | undefined;
   /** The request content: JSON, which may contain Map, Set, bigint, bytes, Blob and FormData. Key order is ignored. */
@@ -168,12 +171,14 @@ export interface Claim extends AsyncDisposable {
   saveCheckpoint(checkpoint: Bytes, options?: CallOptions): Promise<void>;
   /**
    * Derives an idempotency key for the named downstream call: 64 hex digits, the same on every attempt. It differs
-   * between a client that leaves the tenant unset and one that sets `default`, although they share the claim. In new
-   * code, use `reference`, from `@claimlock/client/effects`.
+   * between the tenants `""` and `default`, although they share the claim. In new code, use `reference`, from
+   * `@claimlock/client/effects`.
+   *
+   * @throws ClaimlockError of kind `INVALID` unless the client's tenant is configured, even as `""`.
    */
   downstreamKey(name: string): string;
   /**
-   * Completes the claim and stores the response, if any, for replay.
+   * Completes the claim and stores the response, if any, for replay. Credential headers such as `Set-Cookie` are omitted.
    *
    * @throws LeaseLost if the claim is no longer held. Nothing is stored.
    * @throws ClaimlockError if the request fails. The claim is still renewed, and can be completed again, abandoned or
@@ -255,7 +260,7 @@ export type Attempt =
 
 /** The result of `Claimlock.idempotent`. */
 export interface IdempotentResult<T> {
-  /** The work's result, identical for the first caller and for replays. */
+  /** The work's result. A replay differs only in that a response has no credential headers, such as `Set-Cookie`. */
   readonly value: T;
   /** Whether the value was stored by an earlier call. HTTP: `Idempotency-Replayed: true`. */
   readonly replayed: boolean;
@@ -273,7 +278,10 @@ export interface LockOptions<Renew extends boolean = boolean> extends GrantOptio
   maxHolders?: number | undefined;
   /** The minimum time that the lock stays taken, even if released sooner, in milliseconds. */
   holdAtLeast?: number | undefined;
-  /** How long the lock stays unavailable after its lease ends without a release, in milliseconds. */
+  /**
+   * How long the lock stays unavailable after its lease ends without a release, in milliseconds. Default: 5 s, or 10 s
+   * with `endOnClose`, and 0 for a fixed lease. A lock quorum may reduce the default.
+   */
   lockDelay?: number | undefined;
 }
 

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
-import { Claimlock, type HeldLock, LeaseLost } from "../src/index.js";
+import { Claimlock, type HeldLock, LeaseLost, type LockOptions } from "../src/index.js";
 import type { TestServer } from "../src/testing.js";
 import { errorOf, fired, pause, service, stall, unique, until } from "./support.js";
 
@@ -103,10 +103,10 @@ describe("locks", () => {
     const scoped = errorOf(closing.withLockAll(["a", "b"], { endOnClose: true }, ({ signal }) => fired(signal)));
     const lead = () => closing.lead("c", ({ signal }) => fired(signal), { endOnClose: true, onError() {} });
     const campaigns = [lead(), lead()].map((campaign) => assert.rejects(campaign, { reason: "CLOSED" }));
-    await closing.lockAll(["d", "e", "f"], { endOnClose: true });
+    await closing.lockAll(["d", "e", "f"], { endOnClose: true, lockDelay: 0 });
     await pause(500); // The leases attach to the keep-alive stream.
     await Promise.all([closing.close(), scoped, ...campaigns]);
-    await other.withLockAll([..."abcdef"], { wait: 10_000 }, () => {});
+    await other.withLockAll([..."abcdef"], { wait: 5000 }, () => {});
   });
 
   it("endOnClose waits for work to stop", async () => {
@@ -117,7 +117,7 @@ describe("locks", () => {
       });
     await start("continues", () => new Promise(() => {}));
     await start("stops", fired);
-    await closing.lock("manual", { endOnClose: true });
+    await closing.lock("manual", { endOnClose: true, lockDelay: 0 });
     await closing.close();
     await other.lock("stops", { wait: 5000 });
     await other.lock("manual", { wait: 5000 });
@@ -193,7 +193,7 @@ describe("locks", () => {
     assert.equal(signal.aborted, true);
     assert.equal((lock.signal.reason as LeaseLost).reason, "NOT_RENEWED");
 
-    const unasked = await acquired(unique("resource"), { lease: 1500 });
+    const unasked = await acquired(unique("resource"), { lease: 1500, lockDelay: 0 });
     const lost = fired(unasked.signal);
     stall(1600);
     assert.equal(((await lost) as LeaseLost).reason, "NOT_RENEWED");
@@ -225,12 +225,48 @@ describe("locks", () => {
 
   it("leave keeps the lock", async () => {
     const resource = unique("resource");
-    const lock = await acquired(resource, { lease: 2000 });
+    const lock = await acquired(resource, { lease: 2000, lockDelay: 0 });
     lock.leave();
     assert.equal(await client.tryLock(resource), undefined);
     const next = await client.lock(resource, { wait: 3500 });
     assert(next.fencingToken > lock.fencingToken);
     await next.release();
+  });
+
+  it("only a renewed lease has a default lock delay", async () => {
+    const cases: [LockOptions, seconds: number][] = [
+      [{}, 5],
+      [{ endOnClose: true }, 10],
+      [{ lockDelay: 0 }, 0],
+      [{ lockDelay: 20_000 }, 20],
+      [{ renew: false }, 0],
+    ];
+    const check = async ([options, seconds]: (typeof cases)[number]) => {
+      const [single, member] = [unique("resource"), unique("resource")];
+      const terms = { lease: 2000, ...options };
+      (await client.lock(single, terms)).leave();
+      (await client.lockAll([member], terms)).leave();
+      await pause(2000 + Math.max(1000, seconds * 400));
+      for (const resource of [single, member]) {
+        await using lock = await other.tryLock(resource);
+        assert.equal(lock === undefined, seconds > 0, JSON.stringify(options));
+      }
+    };
+    await Promise.all(cases.map(check));
+  });
+
+  it("a loss reaches the reader of a suspended generator", async () => {
+    async function* rows() {
+      await using lock = await client.lock(unique("resource"));
+      yield lock;
+    }
+    for (const resume of ["next", "return"] as const) {
+      const reader = rows();
+      const { resource, token, signal } = (await reader.next()).value as HeldLock;
+      await client.releaseLock({ resource, lockToken: token });
+      await fired(signal);
+      await assert.rejects(reader[resume](), LeaseLost);
+    }
   });
 
   it("close aborts held signals", async () => {

@@ -88,6 +88,38 @@ describe("a process", () => {
     assert.deepEqual(await run(throttle), { code: 0, out: "false\n", err: "" });
   });
 
+  it("frees the async context of a dropped throttle, and keeps every dropped lock", async () => {
+    const script = `
+      const request = new (await import("node:async_hooks")).AsyncLocalStorage();
+      const [client, hour, contexts, names] = [claimlock(), { lease: 3_600_000, renew: false }, [], []];
+      const throttles = [
+        (name) => client.tryLock(name, hour),
+        (name) => client.lock(name, hour).then((lock) => lock.signal.addEventListener("abort", () => {})),
+        (name) => client.lock(name, hour).then((lock) => client.adoptLock(lock.handOver())),
+        (name) => client.lockAll([name], hour),
+      ];
+      // The timers of the two connections retain the context of a call each, so these calls have none.
+      await (await client.lock("dropped-first", hour)).renew();
+      await client.tryLock("dropped-renewed", { lease: 3000 });
+      const drop = async (throttle) => {
+        const context = {};
+        contexts.push(new WeakRef(context));
+        names.push("dropped-" + names.length);
+        await request.run(context, throttle, names.at(-1));
+      };
+      for (const throttle of throttles) await drop(throttle);
+      for (let round = 0; round < 10; round += 1) {
+        await new Promise((resolve) => setTimeout(resolve, 400));
+        gc();
+      }
+      const free = await Promise.all([...names, "dropped-renewed"].map((name) => client.tryLock(name, { lockDelay: 0 })));
+      console.log(contexts.map((context) => context.deref() === undefined).join(), free.some(Boolean));
+      await client.close();
+    `;
+    const { out, err } = await runScript(running, script, "--expose-gc");
+    assert.equal(out, "true,true,true,true false\n", err);
+  });
+
   it("stays alive until a hung block expires", async () => {
     const { code, out } = await run(`
       const hang = () => new Promise(() => {});
@@ -99,7 +131,7 @@ describe("a process", () => {
   it("exits while several completions are being retried", async () => {
     const { code, out, err } = await run(`
       const { startClaimlock } = await import(${JSON.stringify(`${PACKAGE}dist/src/testing.js`)});
-      const server = await startClaimlock({ binary: ${JSON.stringify(BINARY)} });
+      const server = await startClaimlock({ command: ${JSON.stringify(BINARY)} });
       const client = new Claimlock({ endpoint: server.endpoint, callTimeout: 2000 });
       let started = 0, stop;
       const stopped = new Promise((resolve) => (stop = resolve)).then(() => server.stop());

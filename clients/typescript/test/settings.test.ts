@@ -4,10 +4,11 @@ import * as http2 from "node:http2";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
+import { Code, ConnectError } from "@connectrpc/connect";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { Claimlock, ClaimlockError, proto, type Settings } from "../src/index.js";
 import { resolveSettings, settingsFromEnv } from "../src/settings.js";
-import { errorOf, until } from "./support.js";
+import { errorOf, freePort, until } from "./support.js";
 
 const invalid = (message: RegExp) => ({ name: "ClaimlockError", kind: "INVALID", reason: "SETTINGS", message });
 
@@ -20,6 +21,7 @@ describe("settings", () => {
     connectNodeAdapter({
       routes: (router) =>
         router.service(proto.CoordinationService, {
+          renewLock: () => Promise.reject(new ConnectError("no credential", Code.Unauthenticated)),
           releaseLock: ({ tenant }, { requestHeader }) => {
             asked = { headers: requestHeader, tenant };
             return { outcome: { case: "released", value: {} } };
@@ -92,6 +94,62 @@ describe("settings", () => {
     assert.throws(() => settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "soon" }), invalid(/CLAIMLOCK_CALL_TIMEOUT/));
     assert.equal(settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "500ms" }).callTimeout, 500);
     assert.equal(settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "2s" }).callTimeout, 2000);
+  });
+
+  it("refuse to ignore a tenant", () => {
+    const env = { CLAIMLOCK_TENANT: "acme" };
+    for (const settings of [{}, { tenant: undefined }]) {
+      assert.throws(() => resolveSettings(settings, env), invalid(/tenant: "".*process.env.CLAIMLOCK_TENANT/));
+    }
+    const empty = { CLAIMLOCK_TENANT: "" };
+    const cases: [Settings, NodeJS.ProcessEnv, tenant: string, isConfigured: boolean][] = [
+      [{ tenant: "" }, env, "", true],
+      [settingsFromEnv({}, env), env, "acme", true],
+      [settingsFromEnv({}, empty), empty, "", true],
+      [settingsFromEnv({}, {}), {}, "", false],
+      [{}, empty, "", false],
+    ];
+    for (const [settings, variables, ...expected] of cases) {
+      const { tenant, isTenantConfigured } = resolveSettings(settings, variables);
+      assert.deepEqual([tenant, isTenantConfigured], expected);
+    }
+  });
+
+  it("refuse plaintext beyond loopback", () => {
+    const file = join(folder, "secret");
+    writeFileSync(file, "secret");
+    const remote = "http://localhost:1,http://127.0.0.1.invalid";
+    const local = ["LOCALHOST", "127.1.2.3", "0.0.0.0", "[::1]", "[::]", "[::ffff:127.0.0.1]"];
+    for (const secure of [
+      { credential: "secret" },
+      { credentialFile: file },
+      { caFile: file },
+      { clientCertFile: file, clientKeyFile: file },
+    ]) {
+      const settings = { ...secure, endpoint: remote };
+      assert.throws(() => resolveSettings(settings, { CLAIMLOCK_INSECURE: "false" }), invalid(/insecure: true/));
+      resolveSettings({ ...settings, insecure: true }, {});
+      resolveSettings(settings, { CLAIMLOCK_INSECURE: "true" });
+      for (const endpoint of ["https://claimlock.invalid", ...local.map((host) => `http://${host}`)]) {
+        resolveSettings({ ...secure, endpoint }, {});
+      }
+    }
+  });
+
+  it("name ignored variables in a connection or authentication error", async (t) => {
+    t.mock.property(process, "env", { CLAIMLOCK_CREDENTIAL: "secret", CLAIMLOCK_CA_FILE: "secret.pem" });
+    for (const [target, kind] of [
+      [endpoint, "UNAUTHENTICATED"],
+      [`http://127.0.0.1:${await freePort()}`, "UNAVAILABLE"],
+    ]) {
+      await using client = new Claimlock({ endpoint: target, callTimeout: 1000 });
+      await assert.rejects(client.renewLock({}), {
+        kind,
+        message: /ignored CLAIMLOCK_CREDENTIAL, CLAIMLOCK_CA_FILE: /,
+      });
+    }
+    const env = { CLAIMLOCK_CREDENTIAL: "secret" };
+    assert.deepEqual(resolveSettings(settingsFromEnv({}, env), env).ignoredVariables, []);
   });
 
   it("accept an endpoint list", () => {

@@ -86,7 +86,7 @@ test("a loss is recorded once, in the holder's trace", async (t) => {
   for (const [index, [reason, renew, end]] of cases.entries()) {
     exporter.reset();
     const [holder, lock] = await inRequest((span) =>
-      Promise.all([span, client.lock(`${index}`, { lease: 1000, renew })]),
+      Promise.all([span, client.lock(`${index}`, { lease: 1000, lockDelay: 0, renew })]),
     );
     // The signal comes before the span, so a slow processor cannot delay it.
     lock.signal.onabort = () => assert.deepEqual([trace.getActiveSpan(), exporter.getFinishedSpans()], [holder, []]);

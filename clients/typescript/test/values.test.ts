@@ -90,14 +90,6 @@ describe("values of idempotent work", () => {
     }
   });
 
-  it("warns of misspelt options", async (t) => {
-    const warn = t.mock.method(process, "emitWarning", () => {});
-    await client.idempotent({ key: unique("key"), onLeaseOver: "takeOver", jsno: 1 } as never, () => 1);
-    await client.withLock(unique("lock"), { lockDealy: 1 } as never, () => 1);
-    await Claimlock.fromEnv({ tennant: "a" } as never).close();
-    assert.match(warn.mock.calls.map((call) => call.arguments[0]).join(), /jsno.*lockDealy.*tennant/);
-  });
-
   it("replays values of another realm", async () => {
     const value = [{}, new Set([1])];
     assert.deepEqual(await firstAndReplay(() => runInNewContext("[{}, new Set([1])]")), [value, value]);
@@ -111,10 +103,10 @@ describe("values of idempotent work", () => {
     t.after(() => server.close());
     await once(server, "listening");
     const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}/`;
-    for (const response of await firstAndReplay(() => fetch(url))) {
+    for (const [index, response] of (await firstAndReplay(() => fetch(url))).entries()) {
       assert(response instanceof Response);
       assert.deepEqual([response.status, response.url, await response.text()], [402, url, "declined"]);
-      assert.deepEqual(response.headers.getSetCookie(), ["a=1", "b=2"]);
+      assert.deepEqual(response.headers.getSetCookie(), index === 0 ? ["a=1", "b=2"] : []);
       assert.equal(response.headers.get("content-encoding"), null);
     }
   });

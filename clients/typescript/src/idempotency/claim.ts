@@ -34,22 +34,29 @@ import type {
   Effect,
   StoredResponse,
 } from "../types.js";
+import { CALL_OPTIONS, checkOptions } from "../util/check-options.js";
+import { invalid } from "../util/invalid-argument.js";
 import type { Signal } from "../util/signals.js";
 import { fromWire, now, toWire } from "../util/time.js";
 import { completeLater } from "./completion-retry.js";
+import { withoutCredentials } from "./credentials.js";
 import { downstreamKey } from "./downstream-key.js";
 import { type Fingerprinted, fingerprinted } from "./fingerprint.js";
 
 const { claim, renewClaim, complete, abandon } = CoordinationService.method;
 const DEFAULT_RETENTION = 24 * 3_600_000;
 const EFFECTS = { none: AbandonEffect.NONE, unknown: AbandonEffect.UNKNOWN } as const;
+const COMPLETE_OPTIONS = ["retention", "responseRetention", ...CALL_OPTIONS];
 
 /** An `Attempt` that exposes the claim's implementation. */
 export type InternalAttempt = Exclude<Attempt, { outcome: "claimed" }> | { outcome: "claimed"; claim: HeldClaim };
 
 /** A request from the web middleware. */
 export interface InternalClaimRequest extends ClaimRequest {
-  /** A cheaper replacement for `signal`. Such a request never waits for a slot under the concurrency limit. */
+  /**
+   * A cheaper replacement for `signal`. Such a request never waits for a slot under the concurrency limit. The property
+   * also marks the request as the middleware's, even if it is undefined.
+   */
   disconnected?: Signal | undefined;
 }
 
@@ -98,6 +105,8 @@ async function requestClaim(
   const { timeout, wait, endOnClose = false } = request;
   const signal = request.disconnected ?? request.signal;
   const shedsAtOnce = request.disconnected !== undefined;
+  // Middleware selects the headers itself, and can be configured to store a credential.
+  const storable = "disconnected" in request ? unchanged : withoutCredentials;
   const waiting = WaitBudget.forClaim(wait);
   let first: WireClaimed | undefined;
   for (;;) {
@@ -112,16 +121,25 @@ async function requestClaim(
         continue;
       }
       const granted = first === undefined ? outcome.value : { ...first, leaseLeft };
-      return { outcome: "claimed", claim: new HeldClaim(context, message, endOnClose, granted, sent) };
+      return { outcome: "claimed", claim: new HeldClaim(context, message, { endOnClose, storable }, granted, sent) };
     }
     if (outcome.case !== "inFlight" || waiting.isExhausted) {
-      return refusal(outcome, message.key);
+      return refusal(outcome, message.key, storable);
     }
     await waiting.pause(outcome.value.retryAfter, signal);
   }
 }
 
-function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>, key: string): InternalAttempt {
+/** Returns the part of a response that may be stored and replayed. */
+type Storable = (response: StoredResponse) => StoredResponse;
+
+const unchanged: Storable = (response) => response;
+
+function refusal(
+  outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>,
+  key: string,
+  storable: Storable,
+): InternalAttempt {
   switch (outcome.case) {
     case "inFlight": {
       const { retryAfter, leaseLeft, attempt, claimedAt, holder } = outcome.value;
@@ -138,7 +156,7 @@ function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>
       const { response, completedAt, retentionLeft, attempt } = outcome.value;
       return {
         outcome: "replay",
-        response: response && storedResponseFromWire(response),
+        response: response && storable(storedResponseFromWire(response)),
         completedAt: date(completedAt),
         retentionLeft: fromWire(retentionLeft),
         attempt: Number(attempt),
@@ -163,6 +181,7 @@ export class HeldClaim implements Claim {
   readonly #granted: WireClaimed;
   readonly #lease: ManagedLease;
   readonly #retention: number;
+  readonly #storable: Storable;
   #checkpoints: bigint;
   #isSettled = false;
   /** The pending completion, set once the work has finished. */
@@ -180,7 +199,7 @@ export class HeldClaim implements Claim {
     context: Context,
     // The request's content is not retained: it may be large, and the claim long-lived.
     { tenant, scope, key, lease, retention }: WireClaimRequest,
-    endOnClose: boolean,
+    { endOnClose, storable }: { endOnClose: boolean; storable: Storable },
     granted: WireClaimed,
     sent: number,
   ) {
@@ -189,6 +208,7 @@ export class HeldClaim implements Claim {
     this.#context = context;
     this.#name = { tenant, scope, key, claimToken };
     this.#granted = granted;
+    this.#storable = storable;
     this.#retention = fromWire(retention) || DEFAULT_RETENTION;
     // An earlier handle with this token may have saved checkpoints. Start the sequence above theirs.
     this.#checkpoints = granted.alreadyHeld ? BigInt(Date.now()) : 0n;
@@ -264,6 +284,7 @@ export class HeldClaim implements Claim {
   }
 
   async saveCheckpoint(checkpoint: Bytes, options: CallOptions = {}): Promise<void> {
+    checkOptions("saveCheckpoint", options, CALL_OPTIONS);
     this.#isUsed = true;
     this.#checkpoints += 1n;
     const message = create(RenewClaimRequestSchema, {
@@ -279,6 +300,13 @@ export class HeldClaim implements Claim {
   }
 
   downstreamKey(name: string): string {
+    if (!this.#context.rpc.settings.isTenantConfigured) {
+      throw invalid(
+        "tenant",
+        'required by downstreamKey, whose value depends on it. To keep the current values, add tenant: "" to the ' +
+          'settings, or set CLAIMLOCK_TENANT="" if the client reads the environment',
+      );
+    }
     this.#isUsed = true;
     return downstreamKey(this.#name.tenant, this.#name.scope, this.key, name);
   }
@@ -347,10 +375,14 @@ export class HeldClaim implements Claim {
   }
 
   async complete(response?: StoredResponse, options: CompleteOptions = {}): Promise<void> {
+    if (this.#runner?.hasTransactions) {
+      await this.#runner.checkTransactions();
+    }
     const unresolved = this.unresolved();
     if (unresolved !== undefined) {
+      const { timeout, signal } = options;
       // If this fails, the lease expires.
-      await this.abandon("unknown", "a step is unresolved", options).catch(() => {});
+      await this.abandon("unknown", "a step is unresolved", { timeout, signal }).catch(() => {});
       throw unresolved.error;
     }
     this.#completions += 1;
@@ -360,6 +392,7 @@ export class HeldClaim implements Claim {
     if (!this.#isSettled) {
       background.defer(this.#retryCompletion);
     }
+    checkOptions("complete", options, COMPLETE_OPTIONS, ["keepsAlive"]);
     this.#result = this.#completion(response, options);
     const storing = this.#store(this.#result, options);
     // Makes `close()` wait for the call.
@@ -376,7 +409,7 @@ export class HeldClaim implements Claim {
       key,
       claimToken,
       receipt: this.#granted.receipt,
-      response: response ? storedResponseToWire(response) : undefined,
+      response: response ? storedResponseToWire(this.#storable(response)) : undefined,
       retention: toWire(options?.retention, "retention"),
       responseRetention: toWire(options?.responseRetention, "responseRetention"),
     };
@@ -447,6 +480,7 @@ export class HeldClaim implements Claim {
   }
 
   async abandon(effect: Effect, reason = "", options: AbandonOptions = {}): Promise<void> {
+    checkOptions("abandon", options, ["keepCheckpoint", ...CALL_OPTIONS]);
     const { keepCheckpoint = false } = options;
     const message = create(AbandonRequestSchema, {
       ...this.#name,

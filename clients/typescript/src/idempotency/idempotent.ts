@@ -12,7 +12,8 @@ import {
 import { bytes } from "../transport/wire.js";
 import { type Claim, type IdempotentRequest, type IdempotentResult, type Reference, StoredResponse } from "../types.js";
 import { checkWork } from "../util/check-work.js";
-import { OpaqueValue, parse, stringify } from "../util/extended-json.js";
+import { EXTENDED_JSON_TYPE, OpaqueValue, parse, stringify } from "../util/extended-json.js";
+import { invalid } from "../util/invalid-argument.js";
 import { onAbort } from "../util/signals.js";
 import { warnOnce } from "../util/warnings.js";
 import { begin, type HeldClaim } from "./claim.js";
@@ -20,7 +21,6 @@ import { effectOfFailure } from "./effect.js";
 
 const CONTENT_TYPE = "content-type";
 const JSON_TYPE = "application/json";
-const EXTENDED_JSON_TYPE = "application/vnd.claimlock.js+json";
 
 /** Implements `Claimlock.idempotent`. */
 export async function idempotent<T, S>(
@@ -30,6 +30,10 @@ export async function idempotent<T, S>(
   reference: Reference<T, S> | undefined,
 ): Promise<IdempotentResult<T>> {
   checkWork(work);
+  // Not `checkOptions`: a repository with further members can serve as a reference.
+  if (reference !== undefined && [reference?.storeAs, reference?.restore].some((one) => typeof one !== "function")) {
+    throw invalid("reference", "expected the functions storeAs and restore; other options belong in the request");
+  }
   const { key, signal } = request;
   const attempt = await begin(context, request);
   switch (attempt.outcome) {

@@ -53,6 +53,8 @@ export class ManagedLease {
   isDetached = false;
   /** The work that the client runs under this lease. */
   work: Promise<unknown> | undefined;
+  /** Releases a lock whose work has stopped for `close()`. */
+  release: (() => Promise<unknown>) | undefined;
 
   constructor(keepAlive: KeepAlive, lease: StreamLease, terms: LeaseTerms, unary: UnaryRenew) {
     this.lease = lease;
@@ -162,6 +164,9 @@ export class KeepAlive {
       if ((await wait(managed.work)) === undefined) {
         this.#stopping.delete(managed);
         await wait(this.detach(managed));
+      } else {
+        // Nothing is running, so the next holder need not wait for the lock delay.
+        await wait(managed.release?.());
       }
     };
     await Promise.all([...this.#leases].filter(({ lease, work }) => lease.endOnClose && work).map(stop));

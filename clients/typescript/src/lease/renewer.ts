@@ -9,6 +9,9 @@ const MIN_RENEWAL_INTERVAL = 5;
 /** The latest time for the first renewal. It attaches the lease to the stream, which reports a loss immediately. */
 const FIRST_RENEWAL = 1000;
 
+/** The async contexts of fixed leases, by their handles. */
+const tiedContexts = new WeakMap<object, AsyncResource>();
+
 /** The result of a renewal. */
 export type Renewal = { readonly leaseLeft: number } | LeaseLost;
 
@@ -45,7 +48,7 @@ export class LeaseRenewer {
   /** When the stream of an `endOnClose` lease broke. Cleared by a later renewal. */
   #disconnectedAt: number | undefined;
   /** The async context of the call that was granted the lease. A loss is usually found outside it. */
-  readonly #holder = new AsyncResource("claimlock.lease");
+  #context: AsyncResource | WeakRef<AsyncResource> = new AsyncResource("claimlock.lease");
   /** Set once a loss is recorded, or the server confirms that this process has ended the lease. */
   isAccountedFor = false;
   /** Set while a completion may have succeeded, which a renewal can report before the completion's own response. */
@@ -59,7 +62,25 @@ export class LeaseRenewer {
     // A renewed lease keeps the process alive. A fixed one outlives it.
     this.#timerOptions = { keepsAlive: renew !== undefined };
     this.#timer = new DeadlineTimer(this.#timerOptions, () => this.#tick());
-    this.#tick();
+    if (renew === undefined) {
+      // A timer retains the async context in which it is set.
+      detached(() => this.#tick());
+    } else {
+      this.#tick();
+    }
+  }
+
+  get #holder(): AsyncResource {
+    return this.#context instanceof WeakRef
+      ? (this.#context.deref() ?? new AsyncResource("claimlock.lease"))
+      : this.#context;
+  }
+
+  /** Retains the holder's async context only while `handle` is reachable. A throttle's lease outlives its request. */
+  tieContextTo(handle: object): void {
+    const holder = this.#holder;
+    tiedContexts.set(handle, holder);
+    this.#context = new WeakRef(holder);
   }
 
   /** Created on first use, because most short leases never need it. */

@@ -5,8 +5,10 @@ import { isObservable, lastValueFrom } from "rxjs";
 import { Claimlock } from "../client.js";
 import { LockHeld } from "../errors.js";
 import { PROBLEM_BASE, type ProblemBody, problem } from "../http/problem.js";
+import { checkLockOptions } from "../transport/wire.js";
 import type { HeldLock, LockFor, LockOptions, TryLockOptions } from "../types.js";
 import { shared } from "../util/copies.js";
+import { invalid } from "../util/invalid-argument.js";
 import { type Handler, observed, standIn } from "./entry.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
 
@@ -63,12 +65,16 @@ export type LockedOptions = LockOptions;
 
 /** The property into which NestJS injects `ClaimlockLocks`. */
 const LOCKS = "__claimlockLocks";
+/** The metadata key of a method that holds its locks only while it runs. */
+const NO_MINIMUM_HOLD = "claimlock:no-minimum-hold";
+/** The metadata key of `@Cron()`, which `@nestjs/schedule` does not export. */
+const CRON = "SCHEDULE_CRON_OPTIONS";
 
 /**
  * Runs a method under a distributed lock, which is passed as an extra last argument and available from
  * {@link currentLock}. The decorated method always returns a promise. An Observable is subscribed to immediately and
  * holds the lock until it completes; the promise resolves to its last value. With `renew: false`, the lock is a
- * `FixedLock`.
+ * `FixedLock`. A `@Cron()` method needs `holdAtLeast`.
  *
  * @param resource A function of the arguments, or a template: `{0}` is the first argument, `{0.id}` is its `id`, and
  *   `{id}` is the `id` of the first argument that has one.
@@ -77,6 +83,7 @@ export function Locked<A extends unknown[]>(
   resource: string | ((...args: A) => string),
   options: LockedOptions = {},
 ): MethodDecorator {
+  checkLockOptions(options);
   return (target, name, descriptor) => {
     Inject(ClaimlockLocks)(target, LOCKS);
     const { length } = descriptor.value as Handler;
@@ -96,7 +103,23 @@ export function Locked<A extends unknown[]>(
       });
     };
     descriptor.value = standIn(method, locked as unknown as Handler) as typeof descriptor.value;
+    const isHeld = options.holdAtLeast !== undefined || Reflect.getMetadata(NO_MINIMUM_HOLD, locked) === false;
+    Reflect.defineMetadata(NO_MINIMUM_HOLD, !isHeld, locked);
   };
+}
+
+/** Throws if a cron job could finish and release its lock before an instance with a slower clock starts the same run. */
+export function checkCronLocks(prototype: Record<string, Handler>, names: readonly string[]): void {
+  for (const name of names) {
+    const method = prototype[name] as Handler;
+    if (Reflect.hasMetadata(CRON, method) && Reflect.getMetadata(NO_MINIMUM_HOLD, method)) {
+      throw invalid(
+        "holdAtLeast",
+        `required by @Locked() on the cron job ${prototype.constructor?.name}.${name}, which another instance could ` +
+          "otherwise run again. Add holdAtLeast: 30_000, or another time above the clock skew and below the job's period",
+      );
+    }
+  }
 }
 
 /** The error format of a request's `@Idempotent()` handler, which overrides the module's. */

@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
+import { checkOptions } from "../util/check-options.js";
 import { defaultCommand } from "./binary.js";
 import { type ReservedPort, reservePort } from "./ports.js";
 
@@ -52,6 +53,7 @@ const STARTUP_LINE = /gRPC on (\S+) and HTTP on (\S+)/;
  * @throws Error if the server fails to start. The message includes its log.
  */
 export async function startClaimlock(options: TestServerOptions = {}): Promise<TestServer> {
+  checkOptions("startClaimlock", options, ["command", "args", "timeout"]);
   const directory = await mkdtemp(join(tmpdir(), "claimlock-"));
   const server = new ServerProcess(options, directory, await reservePort(), await reservePort());
   try {

@@ -181,7 +181,9 @@ export class RpcClient {
       const isOverload = result.reason === OVERLOADED || (isTimeout(result) && this.#limiter.isActive(now()));
       if (pause === undefined || (isOverload && limiter?.mayRetry() === false)) {
         const noResponse = isTimeout(failure) || (failure.kind === "UNAVAILABLE" && failure.reason === "");
-        throw acquires && noResponse ? this.#limiter.explain(now(), failure) : failure;
+        const explained = acquires && noResponse ? this.#limiter.explain(now(), failure) : failure;
+        const mayBeSettings = noResponse || failure.kind === "UNAUTHENTICATED";
+        throw mayBeSettings ? this.#withIgnoredVariables(explained) : explained;
       }
       if (onOutage !== undefined && result.reason !== DRAINING && now() - reportedAt >= timeout) {
         reportedAt = now();
@@ -192,6 +194,12 @@ export class RpcClient {
       await sleep(pause, signal, { keepsAlive });
       updateWait();
     }
+  }
+
+  #withIgnoredVariables(failure: ClaimlockError): ClaimlockError {
+    const names = this.settings.ignoredVariables.join(", ");
+    const message = `${failure.message}; new Claimlock() ignored ${names}: use Claimlock.fromEnv() to read the environment`;
+    return names === "" ? failure : copyError(failure, { message });
   }
 
   #check(
@@ -242,11 +250,15 @@ function mergeFailures(failure: ClaimlockError, earlier: ClaimlockError | undefi
   return isUnknown && failure.nothingHappened ? copyError(failure, { nothingHappened: false }) : failure;
 }
 
-export function copyError(failure: ClaimlockError, { nothingHappened }: { nothingHappened: boolean }): ClaimlockError {
+export function copyError(
+  failure: ClaimlockError,
+  changes: Partial<Pick<ClaimlockError, "nothingHappened" | "message">>,
+): ClaimlockError {
+  const { nothingHappened = failure.nothingHappened, message = failure.message } = changes;
   if (failure instanceof Cancelled) {
     return new Cancelled(failure.cause, { nothingHappened });
   }
-  const { kind, message, reason, retryAfter, fields, cause } = failure;
+  const { kind, reason, retryAfter, fields, cause } = failure;
   return new ClaimlockError(kind, message, { reason, retryAfter, fields, cause, nothingHappened });
 }
 

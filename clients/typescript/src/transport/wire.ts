@@ -13,20 +13,24 @@ import {
   type LockHolder as WireLockHolder,
   type StoredResponse as WireResponse,
 } from "../gen/claimlock/v1/coordination_pb.js";
+import { scopeOf } from "../idempotency/scope.js";
 import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, StoredResponse } from "../types.js";
+import { CALL_OPTIONS, checkOptions } from "../util/check-options.js";
 import { typeName } from "../util/extended-json.js";
 import { invalid } from "../util/invalid-argument.js";
 import { fromWire, toWire } from "../util/time.js";
-import { warnOfUnknown } from "../util/warnings.js";
 
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
-const GRANT_OPTIONS = ["token", "holder", "lease", "wait", "endOnClose", "timeout", "signal"];
+const GRANT_OPTIONS = ["token", "holder", "lease", "wait", "endOnClose", ...CALL_OPTIONS];
 const LOCK_OPTIONS = [...GRANT_OPTIONS, "mode", "maxHolders", "holdAtLeast", "lockDelay", "renew"];
-const CLAIM_OPTIONS = GRANT_OPTIONS.concat(
-  ["key", "scope", "operation", "json", "jsonBody", "body", "fingerprint"],
-  ["retention", "responseRetention", "onLeaseOver", "disconnected"],
-);
+const CLAIM_OPTIONS = [
+  ...["key", "scope", "operation", "json", "jsonBody", "body", "fingerprint"],
+  ...["retention", "responseRetention", "onLeaseOver", ...GRANT_OPTIONS],
+];
+const MIDDLEWARE_OPTIONS = ["disconnected"];
+/** The time for a holder that is cut off to stop. A lease that ends on disconnect ends before its holder notices. */
+const DEFAULT_LOCK_DELAY = { renewed: 5000, endOnClose: 10_000 };
 const DEFAULT_HOLDER = `${hostName().replace(/[^ -~]/g, "?")} pid ${process.pid}`;
 
 function hostName(): string {
@@ -39,11 +43,11 @@ function hostName(): string {
 
 /** Builds the protobuf request, except for `wait`. The messages of a short claim are literals: `create` is slow. */
 export function claimRequest(request: ClaimRequest, tenant: string, token: string): WireClaimRequest {
-  warnOfUnknown("claim", request, CLAIM_OPTIONS);
+  checkOptions("claim", request, CLAIM_OPTIONS, MIDDLEWARE_OPTIONS);
   return {
     $typeName: "claimlock.v1.ClaimRequest",
     tenant,
-    scope: request.scope ?? "",
+    scope: scopeOf(request),
     key: request.key ?? "",
     operation: request.operation ?? "",
     request: content(request),
@@ -80,7 +84,8 @@ export function lockRequest(
   tenant: string,
   token: string,
 ): WireAcquireLockRequest {
-  warnOfUnknown("lock", options, LOCK_OPTIONS);
+  const hasDefaultDelay = options.lockDelay === undefined && options.renew !== false;
+  const defaultDelay = DEFAULT_LOCK_DELAY[options.endOnClose ? "endOnClose" : "renewed"];
   return create(WireAcquireLockRequestSchema, {
     tenant,
     resource: lockName(resource),
@@ -91,7 +96,12 @@ export function lockRequest(
     maxHolders: options.maxHolders ?? 0,
     holdAtLeast: toWire(options.holdAtLeast, "holdAtLeast"),
     lockDelay: toWire(options.lockDelay, "lockDelay"),
+    defaultLockDelay: hasDefaultDelay ? toWire(defaultDelay, "lockDelay") : undefined,
   });
+}
+
+export function checkLockOptions(options: LockOptions): void {
+  checkOptions("lock", options, LOCK_OPTIONS);
 }
 
 export function storedResponseToWire({ status, headers, body }: StoredResponse): WireResponse {

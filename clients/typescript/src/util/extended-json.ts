@@ -3,6 +3,7 @@ import { createHash, randomUUID } from "node:crypto";
 import { types } from "node:util";
 import { responseHeaders } from "../http/fetch-response.js";
 
+export const EXTENDED_JSON_TYPE = "application/vnd.claimlock.js+json";
 const TAG = "$claimlock";
 /** Stops an endless response body from exhausting memory. The server's own limit is usually far lower. */
 const MAX_BODY_BYTES = 64 << 20;
@@ -233,6 +234,22 @@ export function parse(text: string): unknown {
     }
     return found.load(value.value);
   });
+}
+
+/** Filters the headers of each `Response` in the output of {@link stringify}. */
+export function filterResponseHeaders(text: string, isKept: (header: [string, string]) => boolean): string {
+  if (!text.includes(`{"${TAG}":"Response"`)) {
+    return text;
+  }
+  const { rawJSON } = JSON as JSON & { rawJSON(text: string): unknown };
+  const filtered = JSON.parse(text, (_, value, context?: { source?: string }) => {
+    if (value?.[TAG] === "Response") {
+      value.value.headers = value.value.headers.filter(isKept);
+    }
+    // A number from JSON.rawJSON may not survive parsing.
+    return typeof value === "number" ? rawJSON(context?.source ?? String(value)) : value;
+  });
+  return JSON.stringify(filtered);
 }
 
 /** A digest of the output of {@link stringify} that ignores the order of keys. Changing it makes stored keys mismatch. */
