@@ -1,6 +1,7 @@
 """Tasks for the worker of test_celery.py. Their runs are recorded in the broker's Redis."""
 
 import os
+import threading
 import time
 from decimal import Decimal
 from typing import Any
@@ -50,7 +51,7 @@ def wait_for(gate: str) -> None:
 
 
 @app.task
-@idempotent_task(on_lease_over="take_over", lease=2 if IS_KILLED else 60)
+@idempotent_task(scope="tasks", on_lease_over="take_over", lease=2 if IS_KILLED else 60)
 def charge(run: str, gate: str | None = None) -> dict[str, Any]:
     claim = current_claim()
     assert claim is not None
@@ -61,7 +62,7 @@ def charge(run: str, gate: str | None = None) -> dict[str, Any]:
 
 
 @app.task(bind=True, default_retry_delay=0, max_retries=2)
-@idempotent_task(on_lease_over="take_over")
+@idempotent_task(scope="tasks", on_lease_over="take_over")
 def retried(self: Task, run: str) -> str:
     claim = current_claim()
     assert claim is not None
@@ -71,7 +72,7 @@ def retried(self: Task, run: str) -> str:
 
 
 @app.task(autoretry_for=(Exception,), default_retry_delay=0, max_retries=2)
-@idempotent_task(on_lease_over="mark_uncertain")
+@idempotent_task(scope="tasks", on_lease_over="mark_uncertain")
 def autoretried(run: str, harmless: bool) -> str:
     if note(run) < 2:
         raise NoEffect("nothing was changed") if harmless else RuntimeError("who knows")
@@ -79,14 +80,16 @@ def autoretried(run: str, harmless: bool) -> str:
 
 
 @app.task(bind=True)
-@idempotent_task(key="order-{run}", fingerprint=lambda run, amount, note_of: amount, on_lease_over="take_over")
+@idempotent_task(
+    scope="tasks", key="order-{run}", fingerprint=lambda run, amount, note_of: amount, on_lease_over="take_over"
+)
 def by_key(self: Task, run: str, amount: int, note_of: str = "") -> int:
     note(run)
     return amount
 
 
 @app.task
-@idempotent_task(on_lease_over="take_over", in_flight="ignore")
+@idempotent_task(scope="tasks", on_lease_over="take_over", in_flight="ignore")
 def ignored(run: str, gate: str) -> str:
     note(run)
     wait_for(gate)
@@ -94,7 +97,7 @@ def ignored(run: str, gate: str) -> str:
 
 
 @app.task
-@idempotent_task(key="{run}", on_lease_over="take_over")
+@idempotent_task(scope="tasks", key="{run}", on_lease_over="take_over")
 def priced(run: str, amount: Decimal) -> Decimal:
     note(run)
     return amount
@@ -102,12 +105,13 @@ def priced(run: str, amount: Decimal) -> Decimal:
 
 @app.task
 def kept(run: str) -> None:
-    """Holds the lock until the pool process exits."""
-    globals()["kept_lock"] = default_client().lock(run, lease=600)
+    """Starts a block that ends when the exit of the pool process signals it."""
+    lock = default_client().lock(run, lease=600).__enter__()
+    threading.Thread(target=lambda: lock.lost.wait() and lock.__exit__(None, None, None), daemon=True).start()
 
 
 @app.task
-@idempotent_task(on_lease_over="take_over")
+@idempotent_task(scope="tasks", on_lease_over="take_over")
 def unserialisable(run: str) -> str | None:
     note(run)
     return object()  # type: ignore[return-value]
@@ -115,7 +119,11 @@ def unserialisable(run: str) -> str | None:
 
 @app.task
 @idempotent_task(
-    key="{run}", on_lease_over="take_over", store_as=lambda value: {"id": 7}, restore=lambda stored: stored["id"]
+    scope="tasks",
+    key="{run}",
+    on_lease_over="take_over",
+    store_as=lambda value: {"id": 7},
+    restore=lambda stored: stored["id"],
 )
 def referenced(run: str) -> str:
     note(run)
@@ -139,7 +147,7 @@ def only_one(account: str) -> None:
 
 
 @app.task
-@idempotent_task(on_lease_over="mark_uncertain")
+@idempotent_task(scope="tasks", on_lease_over="mark_uncertain")
 @locked_task("{account}")
 def once_and_alone(account: str, run: str) -> str:
     note(run)

@@ -1,4 +1,4 @@
-"""A cancelled caller's grants are released."""
+"""A cancelled caller's grants are released, unless work may still use them."""
 
 import asyncio
 import gc
@@ -63,10 +63,10 @@ def test_cancellation_leaks_no_grant(
             attempt.claim.abandon(Effect.NONE)
 
 
-def test_release_outlives_caller_loop(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
+def test_drop_outlives_caller_loop(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     async def main() -> None:
         client = AsyncClaimlock(claimlock_service.endpoint)
-        lock = await client.lock(name)
+        lock = await client.lock(name, lease=2, lock_delay=0)
         assert not lock.lost.is_set()
 
     asyncio.run(main())
@@ -74,23 +74,25 @@ def test_release_outlives_caller_loop(claimlock_service: Service, claimlock_clie
     eventually(lambda: is_free(claimlock_client, name))
 
 
-def test_gc_releases_handles(claimlock_client: Claimlock, name: str) -> None:
-    attempt = claimlock_client.begin(Request(name, on_lease_over="take_over"))
-    lock = claimlock_client.lock(name)
+def test_gc_leaves_handles_to_expire(claimlock_client: Claimlock, name: str) -> None:
+    attempt = claimlock_client.begin(Request(name, lease=3, on_lease_over="take_over"))
+    lock = claimlock_client.lock(name, lease=3, lock_delay=0)
     lost = lock.lost
     cycle: list[object] = [attempt, lock]
     cycle.append(cycle)
     del attempt, lock, cycle
     gc.collect()
+    assert lost.wait(20)
+    assert not is_free(claimlock_client, name)
+    assert isinstance(claimlock_client.begin(Request(name, on_lease_over="take_over")), outcome.InFlight)
     eventually(lambda: is_free(claimlock_client, name))
-    assert not lost.is_set()
     again = claimlock_client.begin(Request(name, wait=20, on_lease_over="take_over"))
     assert isinstance(again, outcome.Claimed)
     assert again.claim.taken_over
 
 
 @pytest.mark.parametrize("where", ["waiting", "working", "entering"])
-def test_sigint_releases_grants(claimlock_service: Service, claimlock_client: Claimlock, name: str, where: str) -> None:
+def test_sigint_releases_blocks(claimlock_service: Service, claimlock_client: Claimlock, name: str, where: str) -> None:
     """Ctrl-C gives Python's usual exit code and traceback, and none from the client."""
     program = f"""
         import sys, time
@@ -105,7 +107,8 @@ def test_sigint_releases_grants(claimlock_service: Service, claimlock_client: Cl
                 time.sleep(60)
         else:
             while True:
-                with client.lock({name + "-other"!r}):
+                # An interrupt between the acquisition and the block leaves the lock to expire.
+                with client.lock({name + "-other"!r}, lease=5):
                     pass
     """
     process = subprocess.Popen(
@@ -118,7 +121,7 @@ def test_sigint_releases_grants(claimlock_service: Service, claimlock_client: Cl
     _, errors = process.communicate(timeout=5)
     assert errors.rstrip().endswith("KeyboardInterrupt"), errors
     assert "Exception ignored" not in errors
-    assert is_free(claimlock_client, name)
+    assert is_free(claimlock_client, name) == (where == "working")
     eventually(lambda: is_free(claimlock_client, name + "-other"))
 
 

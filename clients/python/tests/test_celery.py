@@ -93,6 +93,7 @@ def worker(endpoint: str, log: Path, *flags: str, is_killed: bool = False) -> It
     ]
     environ = {
         **os.environ,
+        "CLAIMLOCK_TENANT": "",
         "CLAIMLOCK_ENDPOINT": endpoint,
         "PYTHONPATH": os.pathsep.join([str(HERE), *sys.path]),
         "TEST_FORKS": "1",
@@ -254,7 +255,7 @@ def test_killed_worker_takeover(
     assert first_try.split()[-1] == second_try.split()[-1]
 
 
-def test_pool_exit_releases_grants(
+def test_pool_exit_closes_the_client(
     tasks: ModuleType, claimlock_service: Service, claimlock_client: Claimlock, name: str, tmp_path: Path
 ) -> None:
     with worker(claimlock_service.endpoint, tmp_path / "log", "--queues", name, "--max-tasks-per-child", "1"):
@@ -266,7 +267,7 @@ def test_direct_call_is_unprotected() -> None:
     app = Celery()
 
     @app.task
-    @idempotent_task(on_lease_over="take_over")
+    @idempotent_task(scope="tasks", on_lease_over="take_over")
     def doubled(number: int) -> int:
         assert current_claim() is None
         return 2 * number
@@ -277,7 +278,7 @@ def test_direct_call_is_unprotected() -> None:
 def test_wrong_decorator_order() -> None:
     task = Celery().task(test_direct_call_is_unprotected)
     with pytest.raises(TypeError, match=r"@app\.task"):
-        idempotent_task(on_lease_over="take_over")(task)
+        idempotent_task(scope="tasks", on_lease_over="take_over")(task)
     with pytest.raises(TypeError, match=r"@app\.task"):
         locked_task("report")(task)
 
@@ -293,7 +294,10 @@ def deliver(function: Any, task_id: str, **headers: Any) -> Any:
 def test_outage_postpones(claimlock_proxy: Proxy, name: str, nested: bool) -> None:
     claimlock_proxy.cut()
     with Claimlock(claimlock_proxy.endpoint) as client, hurried(client, 0.05):
-        for protect in (idempotent_task(on_lease_over="take_over", client=client), locked_task(name, client=client)):
+        for protect in (
+            idempotent_task(scope="tasks", on_lease_over="take_over", client=client),
+            locked_task(name, client=client),
+        ):
             work = protect(lambda: None)
             error = deliver((lambda work=work: work()) if nested else work, name).retval
             assert isinstance(error, CallFailed if nested else Postponed)
@@ -312,7 +316,7 @@ def test_no_skip_on_own_undelivered_lock(claimlock_client: Claimlock, name: str)
 
 def test_nested_postponement_keeps_the_key(claimlock_client: Claimlock, name: str) -> None:
     inner = locked_task(name, client=claimlock_client)(lambda: None)
-    outer = idempotent_task(on_lease_over="mark_uncertain", client=claimlock_client)(lambda: inner())
+    outer = idempotent_task(scope="tasks", on_lease_over="mark_uncertain", client=claimlock_client)(lambda: inner())
     with claimlock_client.lock(name):
         assert [type(deliver(outer, name).retval) for _ in range(2)] == [Postponed, Uncertain]
 
@@ -326,7 +330,7 @@ def test_non_ascii_names(claimlock_client: Claimlock, name: str) -> None:
     runs = []
 
     @Celery(set_as_current=False).task(shared=False)
-    @idempotent_task(on_lease_over="take_over", client=claimlock_client)
+    @idempotent_task(scope="tasks", on_lease_over="take_over", client=claimlock_client)
     def überweisen() -> None:
         runs.append(1)
 

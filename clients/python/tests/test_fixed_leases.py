@@ -42,14 +42,14 @@ def hashed(name):
     return "utf8-sha256:" + hashlib.sha256(name.encode()).hexdigest()
 
 
-@pytest.mark.parametrize(("renew", "runs"), [(False, 1), (True, 5)])
+@pytest.mark.parametrize("renew", [False, True])
 @pytest.mark.parametrize(
     "attempt",
     ["client.try_lock(name, lease=60, renew={})", "asyncio.run(client.as_async().try_lock(name, lease=60, renew={}))"],
     ids=["sync", "async"],
 )
 @pytest.mark.parametrize("across", ["calls", "forks", "exits"])
-def test_throttle(claimlock_service, name, across, attempt, renew, runs):
+def test_throttle(claimlock_service, name, across, attempt, renew):
     program = f"""
         import asyncio, gc, logging
         logging.basicConfig(stream=sys.stdout, level=logging.WARNING)
@@ -68,7 +68,8 @@ def test_throttle(claimlock_service, name, across, attempt, renew, runs):
         "exits": "attempt()",
     }[across]
     outputs = [run(claimlock_service, name, f"{program}    {loop}") for _ in range(5 if across == "exits" else 1)]
-    assert "".join(outputs) == "ran\n" * runs
+    lines = "".join(outputs).splitlines()
+    assert [line for line in lines if not (renew and "handle was dropped" in line)] == ["ran"]
 
 
 def test_dropped_lock_keeps_no_state_and_expires_quietly(claimlock_service, client, name, caplog):

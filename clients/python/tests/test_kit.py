@@ -9,6 +9,7 @@ import tempfile
 import threading
 import time
 import urllib.request
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -111,6 +112,24 @@ def test_missing_binary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None
         find_binary()
     (tmp_path / "claimlock").touch(mode=0o755)
     assert find_binary() == str(tmp_path / "claimlock")
+
+
+def test_binary_from_pip_target(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    wheel, target = tmp_path / "claimlock_server-1-py3-none-any.whl", tmp_path / "target"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        script = zipfile.ZipInfo("claimlock_server-1.data/scripts/claimlock")
+        script.external_attr = 0o100755 << 16
+        archive.writestr(script, "")
+        archive.writestr(
+            "claimlock_server-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: claimlock-server\nVersion: 1"
+        )
+        archive.writestr("claimlock_server-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true")
+        archive.writestr("claimlock_server-1.dist-info/RECORD", "")
+    subprocess.run([sys.executable, "-m", "pip", "install", "--no-index", "--target", target, wheel], check=True)
+    monkeypatch.delenv("CLAIMLOCK_BIN", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.syspath_prepend(target)
+    assert find_binary() == str((target / "bin" / "claimlock").resolve())
 
 
 def test_server_startup_failure(tmp_path: Path) -> None:

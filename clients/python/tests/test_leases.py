@@ -63,7 +63,7 @@ def test_dead_stream_is_reopened(claimlock_proxy: Proxy, client: Claimlock, name
 def test_end_on_close_hands_over(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, client: Claimlock, name: str
 ) -> None:
-    lock = client.lock(name, lease=60, end_on_close=True)
+    lock = client.lock(name, lease=60, end_on_close=True, lock_delay=0)
     on_the_stream(client)
     claimlock_proxy.cut()
     assert lock.lost.wait(2)

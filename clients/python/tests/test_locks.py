@@ -63,15 +63,8 @@ def test_hold_at_least(claimlock_client: Claimlock, name: str) -> None:
     assert claimlock_client.try_lock(name) is None
 
 
-def test_gc_releases_lock(claimlock_client: Claimlock, name: str) -> None:
-    lock = claimlock_client.lock(name)
-    del lock
-    gc.collect()
-    claimlock_client.lock(name, wait=10).release()
-
-
 def test_leave_keeps_lock(claimlock_client: Claimlock, name: str) -> None:
-    lock = claimlock_client.lock(name, lease=2)
+    lock = claimlock_client.lock(name, lease=2, lock_delay=0)
     lock.leave()
     del lock
     gc.collect()
@@ -79,13 +72,14 @@ def test_leave_keeps_lock(claimlock_client: Claimlock, name: str) -> None:
     claimlock_client.lock(name, wait=3.5).release()
 
 
-def test_close_releases_and_reconnects(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
+def test_close_keeps_lock_and_reconnects(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     client = Claimlock(claimlock_service.endpoint)
     lock = client.lock(name)
     client.close()
     assert lock.lost.reason is LossReason.RELEASED
-    claimlock_client.lock(name, wait=0).release()
-    with client.lock(name):
+    assert claimlock_client.try_lock(name) is None
+    lock.release()
+    with client.lock(name, wait=0):
         pass
     client.close()
 

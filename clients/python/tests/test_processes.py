@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from claimlock import Claimlock
+from claimlock import Claimlock, Request, outcome
 from claimlock.testing import Service
 
 from .conftest import eventually
-from .operator_ import lease_left
+from .operator_ import is_held, lease_left
 
 _HEAD = """
 import multiprocessing, os, sys, threading, time, traceback
@@ -163,7 +163,7 @@ def test_multiprocessing_shares_lock(claimlock_service: Service, name: str, meth
     program.write_text(
         textwrap.dedent(
             """
-            import multiprocessing, sys, time
+            import multiprocessing, sys, threading, time
             from claimlock import Claimlock
             endpoint, name, method = sys.argv[1:4]
             client = Claimlock(endpoint)
@@ -174,8 +174,10 @@ def test_multiprocessing_shares_lock(claimlock_service: Service, name: str, meth
                     return lock.fencing_token
 
             def leave(number):
-                # Its grants are released at exit.
-                globals()["kept"] = client.lock(f"{name}-{number}")
+                # Exit signals the block, and waits for it to end.
+                lock = client.lock(f"{name}-{number}").__enter__()
+                end = lambda: lock.lost.wait() and lock.__exit__(None, None, None)
+                threading.Thread(target=end, daemon=True).start()
 
             if __name__ == "__main__":
                 work(0)
@@ -417,7 +419,7 @@ def test_early_grpc_import_warns_at_fork(claimlock_service: Service, name: str) 
 
 
 @pytest.mark.parametrize("how", ["end", "exit", "error", "thread", "asynchronous"])
-def test_exit_releases_silently(claimlock_service: Service, claimlock_client: Claimlock, name: str, how: str) -> None:
+def test_exit_keeps_handles(claimlock_service: Service, claimlock_client: Claimlock, name: str, how: str) -> None:
     program = f"""
         client = Claimlock(endpoint)
         lock = client.lock(name)
@@ -442,8 +444,9 @@ def test_exit_releases_silently(claimlock_service: Service, claimlock_client: Cl
                 globals()["kept"] = error
         """
     run(claimlock_service, name, program)
-    claimlock_client.lock(name, wait=1).release()
-    claimlock_client.lock(name + "-other", wait=1).release()
+    assert claimlock_client.try_lock(name) is None
+    assert isinstance(claimlock_client.begin(Request(name, on_lease_over="take_over")), outcome.InFlight)
+    assert is_held(claimlock_service, name + "-other") == (how in ("thread", "asynchronous"))
 
 
 def test_exit_with_server_down(claimlock_service: Service, name: str) -> None:

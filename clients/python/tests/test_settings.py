@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from claimlock import AsyncClaimlock, BadSettings, Claimlock, Settings
+from claimlock import AsyncClaimlock, BadSettings, CallFailed, Claimlock, Settings
 from claimlock._core.transport.transport import ChannelConfig
+from claimlock.testing import Proxy
 
 from .conftest import eventually
 
@@ -19,6 +20,7 @@ def test_arguments_override_env(monkeypatch: pytest.MonkeyPatch) -> None:
         "CREDENTIAL": "secret",
         "CALL_TIMEOUT": "2.5",
         "CA_FILE": "",
+        "INSECURE": "true",
     }.items():
         monkeypatch.setenv(f"CLAIMLOCK_{name}", value)
     settings = Claimlock().settings
@@ -105,6 +107,7 @@ def test_call_timeout_units(text: str, seconds: float) -> None:
         {"credential_file": "/no/such/file"},
         {"endpoint": "https://host:1", "ca_file": "/no/such/file"},
         {"endpoint": "https://host:1", "client_cert_file": "/etc/hostname"},
+        {"endpoint": "https://host:1", "ca_file": "/dev/null"},
         {"traceparent": "ü"},
         {"call_timeout": 0},
     ],
@@ -112,6 +115,44 @@ def test_call_timeout_units(text: str, seconds: float) -> None:
 def test_invalid_settings_fail_early(settings: dict[str, Any]) -> None:
     with pytest.raises(BadSettings):
         Claimlock.from_settings(Settings(**settings))
+
+
+@pytest.mark.parametrize("setting", ["credential", "credential_file", "ca_file", "client_cert_file", "client_key_file"])
+@pytest.mark.parametrize("cls", [Claimlock, AsyncClaimlock])
+def test_plaintext(monkeypatch: pytest.MonkeyPatch, cls: Any, setting: str) -> None:
+    given: dict[str, Any] = {setting: "/dev/null"}
+    remote = "http://localhost:1,http://claimlock.invalid:1"
+    for host in ("LOCALHOST", "127.0.0.2", "0.0.0.0", "[::1]", "[::ffff:127.0.0.1]"):
+        cls(f"http://{host}:1", **given)
+    cls(remote)
+    cls(remote, insecure=True, **given)
+    for create in (lambda: cls(remote, **given), lambda: cls.from_settings(Settings(remote, **given))):
+        monkeypatch.setenv("CLAIMLOCK_INSECURE", "false")
+        with pytest.raises(BadSettings, match=rf"{setting} is set.*claimlock.invalid.*insecure=True"):
+            create()
+        monkeypatch.setenv("CLAIMLOCK_INSECURE", "1")
+        create()
+
+
+@pytest.mark.parametrize("cls", [Claimlock, AsyncClaimlock])
+def test_ignored_tenant(monkeypatch: pytest.MonkeyPatch, cls: Any) -> None:
+    monkeypatch.setenv("CLAIMLOCK_TENANT", "acme")
+    with pytest.raises(BadSettings, match=r"""tenant="" to keep.*tenant='acme'"""):
+        cls.from_settings(Settings())
+    assert [cls.from_settings(each).settings.tenant for each in (Settings(tenant=""), Settings.from_env())] == [
+        "",
+        "acme",
+    ]
+
+
+def test_error_names_ignored_variables(monkeypatch: pytest.MonkeyPatch, claimlock_proxy: Proxy) -> None:
+    monkeypatch.setenv("CLAIMLOCK_CREDENTIAL", "secret")
+    claimlock_proxy.cut()
+    settings = Settings(claimlock_proxy.endpoint, call_timeout=0.2)
+    with Claimlock.from_settings(settings) as client, pytest.raises(CallFailed) as failed:
+        client.leader("name")
+    assert "ignored CLAIMLOCK_CREDENTIAL:" in str(failed.value)
+    assert "secret" not in str(failed.value)
 
 
 def test_invalid_call_timeout() -> None:

@@ -84,7 +84,9 @@ def task(claimlock_client: Claimlock, name: str) -> Protect:
 
 @pytest.fixture(params=["function", "task"])
 def protect(request: pytest.FixtureRequest, task: Protect, claimlock_client: Claimlock, name: str) -> Protect:
-    function = functools.partial(idempotent, key="k", scope=name, operation="", client=claimlock_client)
+    function = functools.partial(
+        idempotent, key="k", scope=name, operation="", on_lease_over="take_over", client=claimlock_client
+    )
     return task if request.param == "task" else function
 
 
