@@ -39,7 +39,9 @@ await demonstrate(async (folder) => {
 
   console.log("the key is kept for 7 days, longer than senders retry");
   const client = Claimlock.fromEnv();
-  const stored = await client.begin({ scope: "webhooks/payments", key: id, onLeaseOver: "takeOver" }).finally(() => client.close());
+  const stored = await client
+    .begin({ scope: "webhooks/payments", key: id, onLeaseOver: "takeOver" })
+    .finally(() => client.close());
   assert.equal(Math.round(stored.retentionLeft / 3_600_000), 7 * 24);
 
   console.log("twenty deliveries at once are credited once");

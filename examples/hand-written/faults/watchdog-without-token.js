@@ -3,6 +3,9 @@ import { withLock as claimlock } from "../claimlock/lock.js";
 import { withWatchedLock as handWritten } from "../hand/watchdog.js";
 import { getInto, LEASE } from "../support/work.js";
 
+/** Claimlock's default for a renewed lease. */
+const LOCK_DELAY = 5000;
+
 export const title = "A watchdog renews another holder's lock";
 export const told = {
   "hand-written": "a dead holder keeps the lock",
@@ -19,9 +22,9 @@ export async function sequence({ start }) {
   await b.at("inside");
   a.resume();
 
-  // B dies. When its lock should have ended twice over, C comes.
+  // B dies. When its lock should have ended twice over, and any lock delay with it, C comes.
   await b.kill();
-  await pause(2 * LEASE);
+  await pause(2 * LEASE + LOCK_DELAY);
   const c = start("once");
   const { step } = await c.at("inside", "refused");
   if (step === "refused") return "a dead holder keeps the lock";

@@ -47,7 +47,9 @@ it("runs an order once", async () => {
 // Jest runs tests in another realm, where `instanceof` fails for the objects and errors that Node.js creates.
 it("stores an object created by Node.js", async () => {
   const json = (await new Response('{"items":[1]}').json()) as { items: number[] };
-  const { value } = await app.get(Claimlock).idempotent({ key: "job", onLeaseOver: "takeOver", json }, async () => json);
+  const { value } = await app
+    .get(Claimlock)
+    .idempotent({ key: "job", onLeaseOver: "takeOver", json }, async () => json);
   expect(value).toEqual({ items: [1] });
 });
 

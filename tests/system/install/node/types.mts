@@ -4,7 +4,10 @@ import { fixedTokens, startClaimlock, TestProxy } from "@claimlock/client/testin
 export async function use(claim: Claim): Promise<bigint> {
   await using service = await startClaimlock();
   await using client = new Claimlock({ endpoint: service.endpoint });
-  const { value, replayed } = await client.idempotent({ key: "k", onLeaseOver: "takeOver", json: { a: 1 } }, async () => ({ n: 1 }));
+  const { value, replayed } = await client.idempotent(
+    { key: "k", onLeaseOver: "takeOver", json: { a: 1 } },
+    async () => ({ n: 1 }),
+  );
   const n: number = value.n;
   const attempt: Attempt = await client.begin({ key: "k", onLeaseOver: "takeOver" });
   if (attempt.outcome === "inFlight") {
