@@ -84,6 +84,15 @@ async fn examine(settings: &StepsDatabase) -> Result<Vec<Check>, Error> {
         &database.name,
         database.idle_timeout().await?,
     ));
+    if database.has_schema_4().await? {
+        // Not a warning, with which `--strict` would make the upgrade mandatory.
+        let finding = format!(
+            "{}: an upgrade from version 4 is available, which keeps resumers from timing out when many \
+             takeovers are delayed; as the tables' owner: claimlock schema | psql -v ON_ERROR_STOP=1",
+            database.name
+        );
+        checks.push(Check::ok("steps schema", finding));
+    }
     Ok(checks)
 }
 

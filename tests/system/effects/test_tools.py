@@ -6,9 +6,10 @@ import shlex
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
 
 import pytest
-from database import HISTORY, SCHEMA, SCHEMA_1, Connection, fails
+from database import HISTORY, SCHEMA, SCHEMA_1, SCHEMA_4, Connection, fails
 from incident import TWENTY_MINUTES_PASS, Terminal, create_database, login
 from shop import CHECKOUT, HTTP, WITH_RECEIPT
 from support import until
@@ -224,6 +225,17 @@ def test_stored_text_stays_text(shop, terminal, interrupt):
         assert not set(terminal.run(f"claimlock steps {words}")) & set("\x1b\x9b\u202e")
     [found] = terminal.json(f"claimlock steps get {reference} -o json")
     assert found["steps"][1]["result"] == [text, 12345678901234567890123]
+
+
+@pytest.mark.parametrize(("schema", "levels"), [(SCHEMA_4, ["ok"]), (SCHEMA, [])], ids=["4", "latest"])
+def test_doctor_mentions_an_optional_upgrade(shop, terminal, create, schema, levels):
+    role = "role_" + uuid4().hex
+    grants = f"CREATE ROLE {role} LOGIN; GRANT SELECT ON claimlock_backlog TO {role}"
+    db = create(schema, grants, "REVOKE EXECUTE ON FUNCTION claimlock_schema_version FROM PUBLIC")
+    setting = f"CLAIMLOCK_STEPS_DATABASE_URL=postgresql://{role}@127.0.0.1:{db.info.port}/{db.info.dbname}"
+    [report] = terminal.json(f"({setting} claimlock doctor --redis-url {shop.redis_url} -o json || true)")
+    found = [(check["check"], check["level"]) for check in report["checks"] if check["check"].startswith("steps")]
+    assert found == [("steps", "ok"), *(("steps schema", level) for level in levels)]
 
 
 def test_doctor_needs_only_counts(shop, terminal, interrupt):

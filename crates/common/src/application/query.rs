@@ -83,6 +83,14 @@ impl Database {
         Ok(Duration::from_millis(millis.unwrap_or_default()))
     }
 
+    /// Whether the schema is version 4, which is supported but not the latest.
+    pub async fn has_schema_4(&self) -> Result<bool, Error> {
+        // The role may lack EXECUTE on the function, but can read its text.
+        let query = "SELECT prosrc FROM pg_proc WHERE oid = to_regproc($1)";
+        let texts = self.column(query, "claimlock_schema_version").await?;
+        Ok(texts.iter().any(|text| text.as_str() == "SELECT 4"))
+    }
+
     /// The references of the pending calls or the unfinished functions, oldest first.
     pub async fn list(&self, state: State, min_age: Duration) -> Result<Vec<String>, Error> {
         let view = match state {
