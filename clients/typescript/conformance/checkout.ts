@@ -12,6 +12,9 @@ const { DATABASE_URL, POOL_SIZE = 20, STARVATION_TIMEOUT_MS, RESUME_DELAY_MS = 2
 const { RESEND_WITHIN_MS } = process.env;
 const pool = new pg.Pool({ connectionString: DATABASE_URL, max: Number(POOL_SIZE) }).on("error", console.error);
 
+/** The service only passes results on, whatever their members. */
+const parseStored = (stored: unknown) => stored;
+
 async function send(path: string, key: string, reference = ""): Promise<unknown> {
   const url = `${process.env.PROVIDER_URL}/${path}?${new URLSearchParams({ key, reference })}`;
   const response = await fetch(url, { method: "POST" });
@@ -69,6 +72,7 @@ async function perform(caller: Caller, step: string, held: pg.PoolClient[]): Pro
       return steps.callOnce(pool, name, {
         run: (reference) => send(action === "call" ? "charge" : "mail", key, reference),
         recover: (reference) => send(action === "call" ? "find" : "inbox", key, reference),
+        parseStored,
         resendWithin: RESEND_WITHIN_MS ? Number(RESEND_WITHIN_MS) : undefined,
         rerunAfter: req?.get("X-Rerun-After") ? Number(req.get("X-Rerun-After")) : undefined,
         starvationTimeout: STARVATION_TIMEOUT_MS ? Number(STARVATION_TIMEOUT_MS) : undefined,
@@ -78,12 +82,13 @@ async function perform(caller: Caller, step: string, held: pg.PoolClient[]): Pro
     case "once":
     case "undo":
       return transaction(pool, async (tx) => {
-        const result = await steps.once(tx, name, async (tx) => {
+        const write = async (tx: pg.PoolClient) => {
           await send("begun", key);
           const order = await insert(tx, key);
           await send("written", key);
           return order;
-        });
+        };
+        const result = await steps.once(tx, name, write, { parseStored });
         await send("finished", key);
         if (action === "undo") {
           await tx.query("ROLLBACK");
@@ -118,6 +123,7 @@ async function insertFenced(resource: string, key: string): Promise<unknown> {
 
 const checkout = new Resumable("checkout", (steps, input: { steps: string }) => performAll({ steps }, input.steps), {
   delay: Number(RESUME_DELAY_MS),
+  parseStored: ({ steps }: { steps: string }) => ({ steps }),
 });
 
 async function handle(req: Request): Promise<unknown[]> {

@@ -8,7 +8,8 @@ import { idempotency, idempotencyErrors } from "../src/express.js";
 import { type IdempotencyOptions, mergeOptions } from "../src/http/options.js";
 import { announce, CORS, MAX_BODY, MOVED, OrderService, port, TIMEOUT } from "./orders.js";
 
-const express: typeof import("express") = process.argv.includes("--express4")
+const isExpress4 = process.argv.includes("--express4");
+const express: typeof import("express") = isExpress4
   ? createRequire(import.meta.url)("express4")
   : (await import("express")).default;
 const orders = new OrderService();
@@ -23,13 +24,16 @@ app.post("/gates/:name", (req, res) => {
 });
 app.get("/flags/:name", (req, res) => void res.sendStatus(orders.hasFlag(req.params.name) ? 200 : 404));
 
+const limiter: RequestHandler = (req, res, next) =>
+  req.get("X-Limit") ? void res.sendStatus(Number(req.get("X-Limit"))) : next();
 const parsers = [
+  limiter,
   express.json({ limit: MAX_BODY, type: ["application/json", "application/*+json"] }),
   express.raw({ limit: MAX_BODY, type: () => true }),
 ];
 
-// Express 4 does not handle rejected promises.
-const order: RequestHandler = (req, res, next) => void respond(req, res).catch(next);
+// Express 4 does not handle rejected promises. A function that takes `next` could be middleware.
+const order: RequestHandler = isExpress4 ? (req, res) => void respond(req, res).catch(req.next) : respond;
 
 async function respond(req: Request, res: Response): Promise<void> {
   const { rawHeaders, headers, body, idempotency: handle } = req;
@@ -61,6 +65,8 @@ router.use((req, res, next) => {
 router.put("/marked", idempotency(options.orders), ...parsers, order);
 router.delete("/marked", idempotency(options.orders), ...parsers, order);
 router.post("/", ...parsers, order);
+router.put("/any", ...parsers, order);
+router.delete("/any", ...parsers, order);
 router.get("/:order", (req, res) => {
   const read = orders.read(Number(req.params.order));
   res.set("X-Reads", String(read.reads)).json(read);

@@ -47,6 +47,12 @@ async function authenticate(request: FastifyRequest, reply: FastifyReply): Promi
   }
 }
 
+async function limit({ headers }: FastifyRequest, reply: FastifyReply): Promise<void> {
+  if (headers["x-limit"]) {
+    await reply.code(Number(headers["x-limit"])).send();
+  }
+}
+
 // Fastify 5.12 cancels `handlerTimeout` once the request body has been read.
 async function timeLimit(_request: FastifyRequest, reply: FastifyReply): Promise<void> {
   reply.raw.setTimeout(TIMEOUT, () => reply.code(503).send());
@@ -60,9 +66,18 @@ await app.register(
   async (scope) => {
     // Not awaited, so that the suite covers routes that are declared before the plugin has loaded.
     scope.register(idempotency, options.orders);
+    // Unlike the application's own hooks, one that a later `onRoute` adds follows the claim, as `@fastify/rate-limit` can.
+    scope.register(async (inner) => {
+      inner.addHook("onRoute", (route) => {
+        route.preHandler = [route.preHandler ?? [], limit].flat();
+      });
+      inner.post("/uncertain", { config: { idempotency: options.others.uncertain } }, order);
+    });
+    scope.addHook("preHandler", async (request, reply) => request.url.includes("/uncertain") || limit(request, reply));
     scope.post("/", order);
+    scope.route({ method: ["PUT", "DELETE"], url: "/any", handler: order });
     scope.route({ method: ["PUT", "DELETE"], url: "/marked", config: { idempotency: true }, handler: order });
-    const { nested, cors: _, ...routes } = options.others;
+    const { nested, cors: _cors, uncertain: _uncertain, ...routes } = options.others;
     scope.register(async (inner) => {
       await inner.register(cors, CORS);
       inner.post("/cors", order);

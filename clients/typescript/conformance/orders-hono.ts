@@ -1,7 +1,7 @@
 import type { Server } from "node:http";
 import { Readable } from "node:stream";
 import { type HttpBindings, serve } from "@hono/node-server";
-import { type Context, Hono } from "hono";
+import { type Context, Hono, type MiddlewareHandler } from "hono";
 import { cors } from "hono/cors";
 import { HTTPException } from "hono/http-exception";
 import { timeout } from "hono/timeout";
@@ -41,6 +41,9 @@ async function order(c: Context<Env>): Promise<Response> {
   });
 }
 
+const limiter: MiddlewareHandler<Env> = async (c, next) =>
+  c.req.header("x-limit") ? new Response(null, { status: Number(c.req.header("x-limit")) }) : await next();
+
 const options = orders.options<Context<Env>>((c) => c.req.header());
 const byDefault = honoIdempotency(options.orders);
 app.use("/orders/private", async (c, next) => (c.req.header("x-user") ? await next() : c.body(null, 401)));
@@ -49,13 +52,14 @@ app.use("/orders/cors", cors(CORS));
 app.use("/orders/nested", byDefault);
 for (const [path, others] of Object.entries(options.others)) {
   const own = honoIdempotency(mergeOptions<Context<Env>>(options.orders, others));
-  app.on(path === "patch" ? "PATCH" : "POST", `/orders/${path}`, own, order);
+  app.on(path === "patch" ? "PATCH" : "POST", `/orders/${path}`, own, limiter, order);
 }
 for (const [path, status] of Object.entries(MOVED)) {
   app.use(path, byDefault, async (c, _next) => c.redirect("/orders", status));
 }
-app.on(["PUT", "DELETE"], "/orders/marked", byDefault, order);
-app.post("/orders", byDefault, order);
+app.on(["PUT", "DELETE"], "/orders/marked", byDefault, limiter, order);
+app.use("/orders/any/*", byDefault).on(["PUT", "DELETE"], "/orders/any", limiter, order);
+app.post("/orders", byDefault, limiter, order);
 app.get("/orders/:order", byDefault, (c) => {
   const read = orders.read(Number(c.req.param("order")));
   return c.json(read, 200, { "X-Reads": String(read.reads) });

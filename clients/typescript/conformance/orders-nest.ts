@@ -8,6 +8,7 @@ import {
   Get,
   Head,
   HttpCode,
+  HttpException,
   Inject,
   Module,
   type NestInterceptor,
@@ -50,6 +51,14 @@ const authenticated: CanActivate = {
   },
 };
 
+/** A guard would run before the claim. */
+const limiter: NestInterceptor = {
+  intercept(context, next) {
+    const status = context.switchToHttp().getRequest<NestRequest>().headers["x-limit"];
+    return status ? throwError(() => new HttpException("limited", Number(status))) : next.handle();
+  },
+};
+
 const timeLimit: NestInterceptor = {
   intercept: (_context, next) =>
     next.handle().pipe(timeout({ first: TIMEOUT, with: () => throwError(() => new ServiceUnavailableException()) })),
@@ -88,6 +97,7 @@ class Unprotected {
 
 @Controller("orders")
 @Idempotent()
+@UseInterceptors(limiter)
 class Orders {
   readonly #service: OrderService;
 
@@ -239,6 +249,15 @@ class Orders {
   @All("marked")
   @Idempotent()
   marked(
+    @Req() request: Request,
+    @IdempotencyClaim() claim: IdempotencyHandle | undefined,
+    @Res({ passthrough: true }) reply: Reply,
+  ) {
+    return this.#order(request, claim, reply);
+  }
+
+  @All("any")
+  any(
     @Req() request: Request,
     @IdempotencyClaim() claim: IdempotencyHandle | undefined,
     @Res({ passthrough: true }) reply: Reply,

@@ -51,7 +51,7 @@ export class OrderService {
   readonly #runs = new Map<string, number>();
   readonly #hooks = new Map(HOOKS.map((hook) => [hook, 0]));
   readonly #gates = new Map<string, Gate>();
-  readonly #flags = new Set<string>();
+  readonly #flags = new Set(["sees-handler"]);
   /** Responses by order number, for `restore`. */
   readonly #responses = new Map<number, () => { status: number; headers: Headers; body: string | Buffer }>();
   #orders = 0;
@@ -165,6 +165,9 @@ export class OrderService {
       common["X-Attempt"] = String(handle.attempt);
       common["X-Taken-Over"] = String(handle.takenOver);
       common["X-Downstream"] = handle.downstreamKey("payment");
+    }
+    if (directives.has("credential")) {
+      common.Authorization = `Bearer secret-${order}`;
     }
     const flag = directives.get("background");
     const background =

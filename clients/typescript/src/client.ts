@@ -362,7 +362,7 @@ export class Claimlock implements AsyncDisposable {
     message: MessageInitShape<I>,
     options?: CallOptions,
   ): Promise<MessageShape<O>> {
-    checkOptions("call", options, CALL_OPTIONS);
+    checkOptions("call", options, CALL_OPTIONS, ["isGranted"]);
     const { rpc } = this.#context;
     const complete = create(method.input, message) as MessageShape<I> & { tenant: string };
     complete.tenant ||= rpc.settings.tenant;

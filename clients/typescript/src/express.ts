@@ -5,10 +5,10 @@
  */
 import { isDeepStrictEqual } from "node:util";
 import type { ErrorRequestHandler, Request, RequestHandler } from "express";
-import { guardSelector } from "./http/mount.js";
+import { watchHandler } from "./http/express-handler.js";
+import { guardsOf } from "./http/mount.js";
 import { callNext, failedLate, handlerFailed, protect, sendResponse, timedOut } from "./http/node-exchange.js";
 import type { IdempotencyHandle, IdempotencyOptions } from "./http/options.js";
-import { warnOnce } from "./util/warnings.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";
@@ -29,29 +29,26 @@ declare global {
  * @throws BadOptions for a missing, unknown or out-of-range option.
  */
 export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>): RequestHandler {
-  const guardFor = guardSelector(options);
+  const guards = guardsOf(options);
   return async (req, res, next) => {
     try {
       toDictionary(req);
       toDictionary(res);
       const { rawBody, route } = req as { rawBody?: unknown; route?: Route };
       if (route?.stack !== undefined && req.next === undefined) {
-        warnOnce(
-          "cannot tell routes from middleware in this version of Express, so a routing redirect may be stored: upgrade @claimlock/client",
-        );
+        throw new Error("cannot tell routes from middleware in this version of Express: upgrade @claimlock/client");
       }
-      // `use("/pay", …)` may be meant for that path alone.
-      const prefix = req.baseUrl && req.path === "/" ? "unknown" : "wide";
       // `req.route` stays set after a route has passed the request on, but only a route has a `next` of its own.
-      const mount = route === undefined || next === req.next ? prefix : isCatchAll(route) ? "unknown" : "route";
-      const guard = guardFor(mount, req.method, (name) => name.toLowerCase() in req.headers);
-      const isRouted = () => mount === "route" || (req.route !== route && !isCatchAll(req.route));
+      const isOnRoute = route !== undefined && next !== req.next && !isCatchAll(route);
+      const guard = isOnRoute ? guards.route : guards.wide;
+      const isRouted = () => isOnRoute || (req.route !== route && !isCatchAll(req.route));
       const onTimeout = () => timedOut(req, () => watchErrors(req));
       const [target, body] = [req.originalUrl, parsedBody(req)];
       const protection = await protect(guard, { request: req, req, res, target, rawBody, body, isRouted, onTimeout });
       switch (protection.is) {
         case "claimed":
           req.idempotency = protection.handle;
+          watchHandler(req);
           break;
         case "respond":
           return sendResponse(res, protection.response);

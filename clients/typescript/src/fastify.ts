@@ -22,7 +22,7 @@ import {
   watchHandlerTimeout,
   watchSend,
 } from "./http/fastify-reply.js";
-import { forEachRoute, onRequestOutside, type Route } from "./http/fastify-routes.js";
+import { protectRoutes, type Route } from "./http/fastify-routes.js";
 import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
 import { requestHeader } from "./http/key.js";
@@ -32,7 +32,6 @@ import {
   type IdempotencyOptions,
   type IdempotencyOverrides,
   mergeOptions,
-  readMethods,
   readOptions,
   routeOptions,
 } from "./http/options.js";
@@ -61,35 +60,30 @@ export type IdempotencyPluginOptions = IdempotencyOverrides<FastifyRequest> & {
 const contents = new WeakMap<FastifyRequest, Content>();
 
 const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { global = true, ...defaults }, done) => {
+  const optionsOf = ({ config: { idempotency: mark } = {} }: Route) =>
+    mark ? routeOptions<FastifyRequest>(defaults, mark === true ? {} : mark) : mergeOptions<FastifyRequest>(defaults, {});
+  // Routes may supply the scope and the policy.
+  const readPartial = (options: object) =>
+    readOptions(mergeOptions({ shared: true, onLeaseOver: "takeOver" }, { ...options, shared: undefined }));
   try {
-    // Routes may supply the scope and the policy. Any other mistake stops the application from starting.
-    readOptions(mergeOptions({ shared: true, onLeaseOver: "takeOver" }, { ...defaults, shared: undefined }));
+    readPartial(defaults);
+    protectRoutes(fastify, {
+      isGlobal: global,
+      covers: (route, method) => readPartial(optionsOf(route)).covers(method),
+      protect: (route, methods) => protectRoute(route, methods, optionsOf(route)),
+    });
   } catch (error) {
     return done(error as Error);
   }
   if (!fastify.hasRequestDecorator("idempotency")) {
     fastify.decorateRequest("idempotency", undefined);
   }
-  const optionsOf = (mark: object | true) => routeOptions<FastifyRequest>(defaults, mark === true ? {} : mark);
-  forEachRoute(fastify, (route, followsPlugin) => {
-    const mark = route.config?.idempotency;
-    if ((mark ?? (global && followsPlugin)) !== false) {
-      protectRoute(route, mark ? optionsOf(mark) : mergeOptions(defaults, {}));
-    }
-  });
-  onRequestOutside(fastify, ({ method, routeOptions: { config, url } }) => {
-    if (config.idempotency && readMethods(optionsOf(config.idempotency).methods).has(method)) {
-      throw new Error(
-        `${method} ${url} sets config.idempotency outside the plugin's encapsulation context: register the plugin on a parent of this route, or wrap the plugin that registers it in fastify-plugin`,
-      );
-    }
-  });
   watchHandlerTimeout(fastify);
   fastify.addHook("onError", async (request, _reply, error) => handlerFailed(request.raw, error));
   done();
 };
 
-/** Protects the routes in its scope that are declared after the `register` call, and earlier ones that set `config.idempotency`. */
+/** Protects the routes in its scope. A write that is declared before the `register` call must set `config.idempotency`. */
 export const idempotency: FastifyPluginCallback<IdempotencyPluginOptions> = Object.assign(plugin, {
   // Equivalent to fastify-plugin: applies the hooks to the parent's encapsulation context.
   [Symbol.for("skip-override")]: true,
@@ -99,9 +93,9 @@ export const idempotency: FastifyPluginCallback<IdempotencyPluginOptions> = Obje
 
 export default idempotency;
 
-function protectRoute(route: Route, options: IdempotencyOptions<FastifyRequest>): void {
+function protectRoute(route: Route, methods: readonly string[], options: IdempotencyOptions<FastifyRequest>): void {
   const guard = new Guard<FastifyRequest>(readOptions(options));
-  if (route.method !== undefined && !toArray(route.method).some((method) => guard.covers(method.toUpperCase()))) {
+  if (!methods.some((method) => guard.covers(method))) {
     return;
   }
   // Appended last, so that the route's authentication hooks run first.
@@ -171,7 +165,11 @@ function claimHook(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
 
 /** Records a handler's errors before an error handler turns them into responses. */
 function wrapHandler(handler: RouteHandlerMethod): RouteHandlerMethod {
-  return function (this: FastifyInstance, request, reply) {
+  const wrapper: RouteHandlerMethod = function (this: FastifyInstance, request, reply) {
+    // With a third parameter, `next`, it is another framework's pipeline, such as NestJS's, whose guards have yet to run.
+    if (handler.length < 3) {
+      executionOf(request.raw)?.enterBody();
+    }
     const failed = (error: unknown): never => {
       handlerFailed(request.raw, error);
       throw error;
@@ -187,6 +185,8 @@ function wrapHandler(handler: RouteHandlerMethod): RouteHandlerMethod {
       return failed(error);
     }
   };
+  // Another registration of the plugin may wrap it again.
+  return Object.defineProperty(wrapper, "length", { value: handler.length });
 }
 
 function toArray<T>(hooks: T | T[] | null | undefined): T[] {

@@ -4,19 +4,19 @@
  * @packageDocumentation
  */
 
-import { handles, protectFetch } from "./http/fetch-exchange.js";
-import { isTimeout, mountOf, remainingRoutes, watchRoutes } from "./http/hono-routes.js";
+import { fetchExecutionOf, handles, protectFetch } from "./http/fetch-exchange.js";
+import { hasTimeout, isOnRoute, remainingRoutes, watchRoutes } from "./http/hono-routes.js";
 import { runIsolated } from "./http/hono-timeout.js";
-import { guardSelector } from "./http/mount.js";
-import type {
-  Awaitable,
-  CommonOptions,
-  IdempotencyHandle,
-  IdempotencyOptions,
-  ReferenceOption,
-  ScopeOption,
+import { guardsOf } from "./http/mount.js";
+import {
+  type Awaitable,
+  BadOptions,
+  type CommonOptions,
+  type IdempotencyHandle,
+  type IdempotencyOptions,
+  type ReferenceOption,
+  type ScopeOption,
 } from "./http/options.js";
-import { warnOnce } from "./util/warnings.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";
@@ -32,11 +32,10 @@ export function withIdempotency<R extends Request = Request, A extends unknown[]
   // The indexed type keeps a `scope` with fewer parameters from narrowing A.
   options: CommonOptions<R> & ScopeOption<R, [A][A extends unknown ? 0 : never]> & ReferenceOption<R, T>,
 ): (request: R, ...args: A) => Promise<Response> {
-  const guardFor = guardSelector(options as IdempotencyOptions<R, T>);
-  return (request, ...args) => {
-    const guard = guardFor("opaque", request.method, (name) => request.headers.has(name));
-    return protectFetch(guard, { request, raw: request, args, run: async () => await handler(request, ...args) });
-  };
+  // The handler may be a router.
+  const guard = guardsOf(options as IdempotencyOptions<R, T>).wide;
+  return (request, ...args) =>
+    protectFetch(guard, { request, raw: request, args, run: async () => await handler(request, ...args) });
 }
 
 /** The parts of Hono's `Context` that the middleware uses. */
@@ -64,18 +63,25 @@ export interface HonoContext {
 export function honoIdempotency<C extends HonoContext, T = unknown>(
   options: IdempotencyOptions<C, T>,
 ): (context: C, next: () => Promise<void>) => Promise<void> {
-  const guardFor = guardSelector(options);
+  const guards = guardsOf(options);
   return async (context, next) => {
     const { req } = context;
-    const routes = remainingRoutes(req);
-    const guard = guardFor(routes ? mountOf(routes) : "opaque", req.raw.method, (name) => req.raw.headers.has(name));
-    if (!guard.covers(req.raw.method)) {
+    const { raw } = req;
+    if (!guards.wide.covers(raw.method)) {
       return await next();
+    }
+    const routes = remainingRoutes(req);
+    const guard = isOnRoute(routes) ? guards.route : guards.wide;
+    if (!guard.options.methods.has(raw.method) && !raw.headers.has(guard.options.header)) {
+      return await next();
+    }
+    if (hasTimeout(routes)) {
+      throw new BadOptions("a retry could run beside a handler that has timed out: mount timeout before honoIdempotency");
     }
     const response = await protectFetch(guard, {
       request: context,
-      raw: req.raw,
-      isRouted: routes ? watchRoutes(req, routes) : () => true,
+      raw,
+      isRouted: watchRoutes(req, routes, () => fetchExecutionOf(context, raw)?.enterBody()),
       baseline: [...context.newResponse(null).headers],
       // Hono derives every form of the body from the first one read. A re-encoded form needs its new boundary.
       cachedBody: async () =>
@@ -87,12 +93,6 @@ export function honoIdempotency<C extends HonoContext, T = unknown>(
         }
         if (error !== undefined) {
           execution?.failed(error);
-        }
-        if (routes?.some(isTimeout)) {
-          warnOnce("mount Hono's timeout before honoIdempotency, or a late response cannot be stored");
-          if ([408, 504].includes(Object(error).status)) {
-            execution?.timedOut();
-          }
         }
         return context.res;
       },

@@ -21,6 +21,7 @@ import { LateResults } from "./nest/late-result.js";
 import { ClaimlockLocks, LockHeldFilter } from "./nest/locked.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./nest/options.js";
 import { IdempotentRoutes } from "./nest/routes.js";
+import { checkOptions } from "./util/check-options.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";
@@ -59,6 +60,7 @@ export class ClaimlockModule {
   }
 
   static forRootAsync<R = NestRequest>(options: ClaimlockModuleAsyncOptions<R>): DynamicModule {
+    checkOptions("forRootAsync", options, ["imports", "inject", "useFactory"]);
     const { imports = [], inject = [], useFactory } = options;
     return moduleWith({ provide: CLAIMLOCK_OPTIONS, inject, useFactory }, imports);
   }

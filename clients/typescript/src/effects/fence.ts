@@ -1,5 +1,6 @@
 import { ClaimlockError, LeaseLost } from "../errors.js";
 import type { LeaseRenewer } from "../lease/renewer.js";
+import { checkOptions } from "../util/check-options.js";
 import { invalid } from "../util/invalid-argument.js";
 import { driverOf } from "./drivers.js";
 import { SCHEMA_VERSION, Sql, wholeMilliseconds } from "./sql.js";
@@ -20,6 +21,7 @@ export async function fence(
   locks: readonly LockGrant[],
   options: TransactionOptions = {},
 ): Promise<void> {
+  checkOptions("fence", options, ["idleTimeout"]);
   const idleTimeout = wholeMilliseconds(options.idleTimeout, "idleTimeout");
   if (locks.length === 0) {
     return;

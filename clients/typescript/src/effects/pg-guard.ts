@@ -19,8 +19,16 @@ const current = new AsyncLocalStorage<ReadonlyMap<QueryGuard, Step>>();
 /** Keyed by the guard's own function, because an application may replace or restore a client's `query`. */
 const guards = new WeakMap<Query, QueryGuard>();
 
-/** Runs all statements of a `once`. On a node-postgres client, they are refused after the transaction has ended. */
-export async function inTransaction<T>({ kind, handle }: Driver, step: Step, statements: () => Promise<T>): Promise<T> {
+/**
+ * Runs all statements of a `once`. On a node-postgres client, they are refused after the transaction has ended.
+ *
+ * @param body - Receives a function that returns that client, if any, once the first statement has been sent.
+ */
+export async function inTransaction<T>(
+  { kind, handle }: Driver,
+  step: Step,
+  body: (client: () => PgDatabase | undefined) => Promise<T>,
+): Promise<T> {
   if (kind === "postgres.js" && !(has(handle, "savepoint") && has(handle, "cancel"))) {
     // Its rollback cannot be observed, so it must refuse later statements itself. `cancel` identifies a version that does.
     throw invalid(
@@ -31,7 +39,10 @@ export async function inTransaction<T>({ kind, handle }: Driver, step: Step, sta
   }
   const steps = new Map(current.getStore());
   let leave: (() => void) | undefined;
+  let entered: PgDatabase | undefined;
+  const statements = () => body(() => entered);
   const enter = (client: PgDatabase) => {
+    entered = client;
     const guard = guards.get(Object.getOwnPropertyDescriptor(client, "query")?.value) ?? new QueryGuard(client);
     steps.set(guard, step);
     leave = guard.register(step);

@@ -1,10 +1,10 @@
 import { CallPending } from "../errors.js";
 import { BackgroundTasks } from "../lease/pending-grant.js";
 import { prepareTraces } from "../transport/trace.js";
+import { checkOptions } from "../util/check-options.js";
 import { checkWork } from "../util/check-work.js";
 import { invalid } from "../util/invalid-argument.js";
 import { Cancellation } from "../util/signals.js";
-import { warnOfUnknown } from "../util/warnings.js";
 import { driverOf } from "./drivers.js";
 import { LateWrites } from "./late-writes.js";
 import { type ConnectionSource, NO_LIMIT, POLL_TIMEOUT, resumerSourceOf, sourceOf } from "./pools.js";
@@ -14,13 +14,15 @@ import { errorType, inSpan, type StepSpan } from "./spans.js";
 import { bind, Sql, type StepArguments, warn } from "./sql.js";
 import { type FunctionProgress, type StepContext, StepRunner } from "./steps.js";
 import { restore } from "./stored-value.js";
+import { checksOf, ruleOf } from "./strictness.js";
 import type { Database, Parsing, ResumableWork, Steps } from "./types.js";
 
 /** Options for a {@link Resumable}. Durations are in milliseconds, and `parseStored` is for the input. */
 export interface ResumableOptions<Input = never> extends Parsing<Input> {
   /**
    * Fails the run before its next step if decoding the input or a result would lose a stored member. It needs
-   * `parseStored`, here for the input, and in each step for its result. Default: false, which only warns.
+   * `parseStored`, here for the input, and in each step for its result. By default, a function is strict, and asks for those
+   * of its input and first step before it has any effect. False only warns.
    */
   strict?: boolean | undefined;
   /** How long after its latest step an unfinished function is due. Each try doubles the wait. Default: 1 minute. */
@@ -59,8 +61,8 @@ export const INTERNALS: unique symbol = Symbol.for("claimlock.resumable");
 /** What the resumer and the test kit need. */
 export interface Internals<Input> {
   readonly delay: number;
-  readonly isStrict: boolean;
-  decodeInput(text: string): Input;
+  readonly options: Pick<ResumableOptions<unknown>, "strict" | "parseStored">;
+  decodeInput(text: string, beganStrict?: boolean): Input;
   /** Returns whether the function has finished. It never rejects. */
   resumeTaken(source: ConnectionSource, taken: Taken): Promise<boolean>;
 }
@@ -87,8 +89,8 @@ export class Resumable<Input, Result> {
       throw invalid("name", "expected a string that is not empty");
     }
     checkWork(work);
-    warnOfUnknown("Resumable", options, ["delay", "giveUpAfter", "strict", "parseStored"]);
-    const { delay = 60_000, giveUpAfter = 72 * 3_600_000, strict = false } = options;
+    checkOptions("Resumable", options, ["delay", "giveUpAfter", "strict", "parseStored"]);
+    const { delay = 60_000, giveUpAfter = 72 * 3_600_000, strict } = options;
     if (strict && typeof options.parseStored !== "function") {
       throw invalid(
         "parseStored",
@@ -100,9 +102,9 @@ export class Resumable<Input, Result> {
     this.#schedule = { delay_ms: positive(delay, "delay"), give_up_ms: positive(giveUpAfter, "giveUpAfter") };
     this[INTERNALS] = {
       delay,
-      isStrict: strict,
-      decodeInput: (result) =>
-        restore({ result, types: null }, `input of ${JSON.stringify(name)}`, options, strict) as never,
+      options: { strict, parseStored: options.parseStored },
+      decodeInput: (result, beganStrict) =>
+        restore({ result, types: null }, `input of ${JSON.stringify(name)}`, options, ruleOf(strict, beganStrict)) as never,
       resumeTaken: (source, taken) => this.#resumeTaken(source, taken),
     };
   }
@@ -132,7 +134,8 @@ export class Resumable<Input, Result> {
     span.reference = context.step.id;
     const text = await encodeInput(input);
     const source = sourceOf(driverOf(database));
-    const own = { function: this.name, traceparent: span.traceparent };
+    const isStrict = this[INTERNALS].options.strict !== false;
+    const own = { function: this.name, traceparent: span.traceparent, is_strict: isStrict };
     const step = { ...context.step, ...this.#schedule, ...own };
     const opened = await source.use(undefined, (connection) => bind(step)<Opened>(connection, "claimlock_open", text));
     if (opened.action === "replay") {
@@ -167,7 +170,9 @@ export class Resumable<Input, Result> {
    *
    * @param database - As for {@link Steps.callOnce}.
    */
-  async resume(database: Database, { limit = 100, signal }: ResumeOptions = {}): Promise<ResumeCounts> {
+  async resume(database: Database, options: ResumeOptions = {}): Promise<ResumeCounts> {
+    checkOptions("resume", options, ["limit", "signal"]);
+    const { limit = 100, signal } = options;
     positive(limit, "limit");
     const source = resumerSourceOf(driverOf(database));
     const counts = { finished: 0, failed: 0 };
@@ -208,17 +213,24 @@ export class Resumable<Input, Result> {
   async #finish(
     context: Omit<StepContext, "onPending">,
     source: ConnectionSource,
-    input: string,
+    text: string,
     failure: Failure,
   ): Promise<Result> {
     const { step } = context;
-    const { isStrict, decodeInput } = this[INTERNALS];
+    const { options, decodeInput } = this[INTERNALS];
+    const beganStrict = step.is_strict === true;
+    const input = decodeInput(text, beganStrict);
     // The claim hears only of the function's outcome, so each step has a runner of its own.
     const next = (done: ReadonlySet<string>) =>
-      new StepRunner({ ...context, isStrict, step: { ...step, resumable: step.id, done: [...done] }, onPending() {} });
+      new StepRunner({
+        ...context,
+        checks: checksOf({ ...options, input }, { isFirstStep: done.size === 0, beganStrict }),
+        step: { ...step, resumable: step.id, done: [...done] },
+        onPending() {},
+      });
     const onFailedStep = (name: string) => Object.assign(failure, { failed_step: name });
     const run = await runSteps({ id: step.id, key: step.key, scope: step.scope, next, onFailedStep }, (steps) =>
-      this.work(steps, decodeInput(input)),
+      this.work(steps, input),
     );
     const { result, types } = await encode(run.result);
     const sql = bind({ ...step, done: [...run.done] });
@@ -228,7 +240,7 @@ export class Resumable<Input, Result> {
   }
 
   #result(stored: Replay): Result {
-    return restore<Result>(stored, `result of ${JSON.stringify(this.name)}`, undefined, this[INTERNALS].isStrict);
+    return restore<Result>(stored, `result of ${JSON.stringify(this.name)}`, undefined, ruleOf(this[INTERNALS].options.strict));
   }
 
   #describe({ id }: StepArguments): string {

@@ -1,7 +1,7 @@
 import { prepareTraces, withoutTrace } from "../transport/trace.js";
+import { checkOptions } from "../util/check-options.js";
 import { invalid } from "../util/invalid-argument.js";
 import { now, withTimeout } from "../util/time.js";
-import { warnOfUnknown } from "../util/warnings.js";
 import { driverOf } from "./drivers.js";
 import { type ConnectionSource, POLL_TIMEOUT, resumerSourceOf } from "./pools.js";
 import { INTERNALS, type Internals, positive, type Resumable, type Taken } from "./resumable.js";
@@ -38,7 +38,7 @@ export class Resumer implements AsyncDisposable {
 
   /** @param database - A pool, as for `callOnce`. */
   constructor(database: Database, functions: readonly Resumable<never, unknown>[], options: ResumerOptions = {}) {
-    warnOfUnknown("Resumer", options, ["concurrency", "stopTimeout"]);
+    checkOptions("Resumer", options, ["concurrency", "stopTimeout"]);
     this.#source = resumerSourceOf(driverOf(database));
     if (!this.#source.isPool) {
       throw invalid("database", "a resumer needs a pool; an executor that uses one needs isPool: true");

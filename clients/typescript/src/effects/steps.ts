@@ -1,18 +1,21 @@
 import { randomUUID } from "node:crypto";
 import { CallPending, ClaimlockError, Mismatch } from "../errors.js";
 import { effectOfFailure } from "../idempotency/effect.js";
+import { checkOptions } from "../util/check-options.js";
 import { checkWork } from "../util/check-work.js";
 import { invalid } from "../util/invalid-argument.js";
 import { diagnosticsOf } from "./diagnostics.js";
 import { driverOf } from "./drivers.js";
 import { Invocation } from "./invocation.js";
 import type { LateWrites } from "./late-writes.js";
+import { watchTransaction } from "./open-transaction.js";
 import { inTransaction } from "./pg-guard.js";
 import { resumerSourceOf, sourceOf } from "./pools.js";
 import { encode, type Replay, type StoredResult } from "./result.js";
 import { inSpan, type StepSpan } from "./spans.js";
 import { bind, inFlight, referenceOf, type StepArguments, type StepCall, warn, wholeMilliseconds } from "./sql.js";
-import { restore } from "./stored-value.js";
+import { type Rule, restore } from "./stored-value.js";
+import { BARE_CHECKS, type Checks } from "./strictness.js";
 import {
   type Database,
   type ExternalCall,
@@ -28,7 +31,8 @@ export interface StepContext {
   /** The arguments that all of the steps share. */
   readonly step: StepArguments;
   readonly lateWrites: LateWrites;
-  readonly isStrict?: boolean;
+  /** Set for the steps of a resumable function. */
+  readonly checks?: Checks;
   checkLease(): void;
   onPending(error: CallPending): void;
 }
@@ -59,10 +63,35 @@ export class StepRunner implements Steps {
   /** The resumable functions that are running or have returned. */
   readonly #functions = new Set<string>();
   readonly #unresolved = new Set<Step>();
+  readonly #checks: Checks;
+  /** For each bare `once` that has written, whether its transaction is still open. */
+  readonly #transactions = new Map<string, () => Promise<boolean>>();
   #hasRunCallback = false;
 
   constructor(context: StepContext) {
     this.#context = context;
+    this.#checks = context.checks ?? BARE_CHECKS;
+  }
+
+  /** Whether {@link checkTransactions} has anything to check. */
+  get hasTransactions(): boolean {
+    return this.#transactions.size > 0;
+  }
+
+  /** Makes each `once` whose transaction is still open unresolved, because it could yet roll back. */
+  async checkTransactions(): Promise<void> {
+    const checks = Array.from(this.#transactions, async ([name, isOpen]) => {
+      if (await isOpen()) {
+        const error = invalid(
+          "transaction",
+          `that of step ${JSON.stringify(name)} is still open, and could roll back after the result was stored. Commit before ` +
+            "the work returns or responds, as in `(claim) => transaction((tx) => claim.once(tx, …))`",
+        );
+        this.#unresolved.add({ name, retries: [], failure: { error } });
+      }
+    });
+    await Promise.all(checks);
+    this.#transactions.clear();
   }
 
   /** `cause` is the error, if any, with which the work has ended. */
@@ -98,24 +127,31 @@ export class StepRunner implements Steps {
     options: TransactionOptions & Parsing<T> = {},
   ): Promise<T> {
     return this.#traced("once", name, async (step, span) => {
-      checkWork(work);
+      checkWrite(work, options);
       const idleTimeout = wholeMilliseconds(options.idleTimeout, "idleTimeout");
       const sql = this.#bind(name, { idle_timeout_ms: idleTimeout });
       const driver = driverOf(transaction);
       const isOpen = async (connection: SqlExecutor) =>
         (await sql<{ is_open: boolean }>(connection, "claimlock_is_open")).is_open;
-      return inTransaction(driver, { reference: this.reference(name), isOpen }, async () => {
+      return inTransaction(driver, { reference: this.reference(name), isOpen }, async (client) => {
+        // A retried transaction replaces the earlier one.
+        this.#transactions.delete(name);
         const begun = await sql<Replay | { action: "run" }>(driver.executor, "claimlock_begin");
         if (begun.action !== "run") {
           return this.#restore(name, begun, options);
         }
+        this.#checks.beforeEffect?.(name);
         this.#context.checkLease();
         this.#hasRunCallback = true;
         this.#resolve(step);
         span.outcome = "ran";
         const stored = await encode(await work(transaction));
-        const decoded = this.#restore(name, stored, options);
+        const decoded = this.#restore(name, stored, options, this.#checks.write);
         await sql(driver.executor, "claimlock_finish", stored.result, stored.types);
+        // The database checks the steps of a resumable function.
+        if (this.#context.checks === undefined) {
+          this.#transactions.set(name, await watchTransaction(driver, client()));
+        }
         return decoded;
       });
     });
@@ -131,7 +167,7 @@ export class StepRunner implements Steps {
         const found = await this.#recover(step, call);
         if (found !== NOT_FOUND) {
           span.outcome = "recovered";
-          return this.#restore(name, await this.#record(step, invocation, 0, found), call);
+          return this.#record(step, invocation, 0, found, call);
         }
         if (intent.may_rerun) {
           intent = await invocation.intend(intent.tries);
@@ -142,7 +178,7 @@ export class StepRunner implements Steps {
           return this.#restore(name, intent, call);
         case "run":
           span.outcome = outcomeOfRun;
-          return this.#restore(name, await this.#run(step, invocation, intent.tries, call), call);
+          return this.#run(step, invocation, intent.tries, call, outcomeOfRun === "resent");
         default:
           throw this.#pending(step);
       }
@@ -205,7 +241,20 @@ export class StepRunner implements Steps {
     }
   }
 
-  async #run(step: Step, invocation: Invocation, tries: number, call: ExternalCall<unknown>): Promise<StoredResult> {
+  async #run<T>(step: Step, invocation: Invocation, tries: number, call: ExternalCall<T>, isResend: boolean): Promise<T> {
+    const unsent = async (error: unknown): Promise<never> => {
+      await invocation.markUnsent(tries).catch((failure) => Promise.reject(this.#pending(step, failure)));
+      this.#resolve(step);
+      throw error;
+    };
+    try {
+      // Only the intent shows that no earlier run has sent the call.
+      if (!isResend) {
+        this.#checks.beforeEffect?.(step.name, call);
+      }
+    } catch (error) {
+      return unsent(error);
+    }
     this.#hasRunCallback = true;
     const effectOf = effectOfFailure();
     let value: unknown;
@@ -215,27 +264,24 @@ export class StepRunner implements Steps {
       if (effectOf(error) !== "none") {
         throw this.#pending(step, error);
       }
-      await invocation.markUnsent(tries).catch((failure) => Promise.reject(this.#pending(step, failure)));
-      this.#resolve(step);
-      throw error;
+      return unsent(error);
     }
-    return this.#record(step, invocation, tries, value);
+    return this.#record(step, invocation, tries, value, call);
   }
 
-  async #record(step: Step, invocation: Invocation, tries: number, value: unknown): Promise<StoredResult> {
+  async #record<T>(step: Step, invocation: Invocation, tries: number, value: unknown, call: Parsing<T>): Promise<T> {
     const { result, types } = await encode(value).catch((error) =>
       Promise.reject(this.#unstorable(step, value, error)),
     );
-    try {
-      return await invocation.record(tries, result, types);
-    } catch (error) {
+    const first = await invocation.record(tries, result, types).catch((error) => {
       // The database enforces the size limit.
       throw diagnosticsOf(error).code === "CL011" ? this.#unstorable(step, value, error) : this.#pending(step, error);
-    }
+    });
+    return this.#restore(step.name, first, call, this.#checks[first.result === result ? "call" : "replay"]);
   }
 
-  #restore<T>(name: string, stored: StoredResult, parsing: Parsing<T>): T {
-    return restore(stored, `result of step ${JSON.stringify(name)}`, parsing, this.#context.isStrict);
+  #restore<T>(name: string, stored: StoredResult, parsing: Parsing<T>, rule: Rule = this.#checks.replay): T {
+    return restore(stored, `result of step ${JSON.stringify(name)}`, parsing, rule);
   }
 
   #traced<T>(
@@ -300,11 +346,20 @@ export class StepRunner implements Steps {
   }
 }
 
+export function checkWrite(work: (transaction: never) => unknown, options: object): void {
+  checkWork(work);
+  checkOptions("once", options, ["idleTimeout", "parseStored"]);
+}
+
 export function checkCall(call: ExternalCall<unknown>): void {
   if (typeof call?.recover !== "function") {
     throw invalid("recover", "pass a function that looks up the reference, and returns its result or NOT_FOUND");
   }
   checkWork(call.run);
+  // The other members of a class's instance are its own state. The test also holds for another realm's objects, as under Jest.
+  if (Object.getPrototypeOf(Object.getPrototypeOf(call) ?? call) === null) {
+    checkOptions("callOnce", call, ["run", "recover", "parseStored", "resendWithin", "rerunAfter", "starvationTimeout"]);
+  }
   // The rules of `claimlock_intend`, so that a rehearsal finds a mistake before a later step does.
   const { resendWithin: window, rerunAfter } = call;
   if (window !== undefined && rerunAfter !== undefined) {
@@ -317,6 +372,6 @@ export function checkCall(call: ExternalCall<unknown>): void {
     );
   }
   if ("resend_within" in call) {
-    warn("callOnce ignores resend_within: the option is resendWithin, in milliseconds");
+    throw invalid("resend_within", "the option is resendWithin, in milliseconds");
   }
 }

@@ -1,6 +1,7 @@
 /** Detects stored JSON that decodes to another value than was stored. */
 import { isDeepStrictEqual } from "node:util";
 import { ClaimlockError } from "../errors.js";
+import { typeName } from "../util/extended-json.js";
 import { invalid } from "../util/invalid-argument.js";
 import { warnOnce } from "../util/warnings.js";
 import { decode, type StoredResult } from "./result.js";
@@ -9,8 +10,19 @@ import type { Parsing } from "./types.js";
 
 type Path = readonly string[];
 
+/** What makes decoding fail. */
+export interface Rule {
+  /** `changes` is any lost member. `renames` is one that is lost while `parseStored` looks for another in vain. */
+  readonly refuses: "changes" | "renames" | "nothing";
+  /** For an object without `parseStored`. By default it is accepted. */
+  readonly unparsed?: "warn" | "refuse";
+}
+
+/** Members that libraries read to find out what kind of object they have. */
+const PROTOCOL_MEMBERS = ["then", "catch", "toJSON", "length"];
+
 /**
- * Decodes a stored value. If that loses a member, it throws in strict mode, and otherwise warns.
+ * Decodes a stored value. If that loses a member, it throws or warns, depending on the rule.
  *
  * @param parsing - Undefined if the application has no place for a `parseStored`.
  */
@@ -18,7 +30,7 @@ export function restore<T>(
   stored: StoredResult,
   subject: string,
   parsing: Parsing<T> | undefined,
-  isStrict = false,
+  { refuses, unparsed }: Rule,
 ): T {
   const parse = (value: unknown) => (parsing?.parseStored ? parsing.parseStored(value) : (value as T));
   const value = parse(decode(stored));
@@ -26,7 +38,10 @@ export function restore<T>(
     value.catch(() => {});
     throw invalid("parseStored", "it returned a promise: pass a synchronous function");
   }
-  if (isStrict && parsing && !parsing.parseStored && hasMembers(value)) {
+  if (unparsed && !parsing?.parseStored && hasMembers(value)) {
+    if (unparsed === "refuse") {
+      throw needsParser(subject, value);
+    }
     warnOnce(
       `the ${subject} is not checked, although its function is strict, so a renamed member would be undefined: ` +
         "give the step a parseStored that returns the members that your code knows",
@@ -40,23 +55,57 @@ export function restore<T>(
       return false;
     }
   };
-  const lost =
-    rounded(stored.result) ?? (parsing?.parseStored && missing(decode(stored), value).find(isIgnored)?.join("."));
+  const dropped = parsing?.parseStored && missing(decode(stored), value).find(isIgnored)?.join(".");
+  const lost = dropped ?? rounded(stored.result);
   if (lost !== undefined) {
     const message = `the stored ${subject} has the member ${JSON.stringify(lost)}, which decoding loses or changes`;
-    if (isStrict) {
+    const expected = refuses === "renames" && dropped !== undefined ? absent(decode(stored), parse) : undefined;
+    if (refuses === "changes" || expected !== undefined) {
+      const rename = expected === undefined ? "" : `, and lacks ${JSON.stringify(expected)}`;
       throw new ClaimlockError(
         "INVALID",
-        `${message}: the code must read every member that it or an older version stores`,
+        `${message}${rename}: parseStored must read every member that this code or an older version stores`,
       );
     }
-    warn(`${message}; a resumable function with strict: true refuses this`);
+    warn(`${message}; a strict resumable function cannot replay this`);
   }
   return value;
 }
 
+export function needsParser(subject: string, value: unknown): ClaimlockError {
+  const members = `{ ${Object.keys(Object(value)).join(", ")} }`;
+  const example = /^\{( [A-Za-z_$][\w$]*,?)+ \}$/.test(members) ? `(${members}) => (${members})` : "schema.parse";
+  return invalid(
+    "parseStored",
+    `the ${subject} is stored, so a renamed member would be undefined. Add \`parseStored: ${example}\` to its options`,
+  );
+}
+
+/** The first member that `parse` reads although the stored value lacks it. */
+function absent(stored: unknown, parse: (value: unknown) => unknown): string | undefined {
+  let found: string | undefined;
+  const watch = (value: unknown): unknown => {
+    if (!Array.isArray(value) && typeName(value) !== "Object") {
+      return value;
+    }
+    const has = (target: object, name: string | symbol) => {
+      if (typeof name === "string" && !(name in target) && !Array.isArray(target) && !PROTOCOL_MEMBERS.includes(name)) {
+        found ??= name;
+      }
+      return name in target;
+    };
+    return new Proxy(Object(value), { has, get: (target, name) => (has(target, name) ? watch(target[name]) : undefined) });
+  };
+  try {
+    parse(watch(stored));
+  } catch {
+    // It has accepted the value itself, so it rejects only the proxy.
+  }
+  return found;
+}
+
 /** Whether it has a member that could be renamed, unlike an ID or a list of IDs. */
-function hasMembers(value: unknown): boolean {
+export function hasMembers(value: unknown): boolean {
   if (Array.isArray(value)) {
     return value.some(hasMembers);
   }

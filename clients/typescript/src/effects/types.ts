@@ -56,8 +56,8 @@ export interface TransactionOptions {
 export interface Parsing<T> {
   /**
    * Validates the stored value and returns a copy with the members that your code knows, as Zod's `parse` does. If it
-   * drops a member, a strict function fails, and any other logs a warning. It must be synchronous and free of effects,
-   * because it may be called again with a member removed.
+   * drops a member, a strict function fails. A bare step's replay fails if it also reads a member that is missing, as after
+   * a rename. It must be synchronous and free of effects, because it may be called again with a member removed.
    */
   parseStored?(stored: unknown): T;
 }
@@ -96,6 +96,7 @@ export interface Steps {
   reference(name: string): string;
   /**
    * Runs `work` in the caller's open transaction, unless an earlier attempt has committed it. Returns the stored result.
+   * The claim cannot be completed while that transaction is open.
    *
    * @throws InFlight if another attempt's transaction is still open.
    * @throws Mismatch if the key has steps of a different request.

@@ -1,7 +1,6 @@
-import { type OutgoingHttpHeader, ServerResponse } from "node:http";
+import type { OutgoingHttpHeader, ServerResponse } from "node:http";
 import type { Readable } from "node:stream";
 import type { StoredResponse } from "../types.js";
-import { warnOnce } from "../util/warnings.js";
 import { changedHeaders, type HeaderLine, hasContent, lines, linesOf, setLines, valuesOf } from "./headers.js";
 import { PropertyMask } from "./property-mask.js";
 
@@ -84,11 +83,6 @@ export class ResponseCapture {
     // First, because it turns `res` into a V8 dictionary. Until then, Express gives each response a unique hidden class,
     // which makes every property access miss the inline cache.
     this.#masks = [new PropertyMask(res, OPEN)];
-    if (res instanceof ServerResponse && !Reflect.has(res, "_header")) {
-      warnOnce(
-        "cannot mark headers as sent in this version of Node.js, so a failed response may be stored: upgrade @claimlock/client",
-      );
-    }
     const { baseline = [] } = options;
     // Fastify's headers include those of `res`.
     this.#baseline = linesOf(res)

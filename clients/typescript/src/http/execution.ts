@@ -18,13 +18,13 @@ import { recordRedirect, routingRedirect } from "./redirect.js";
 
 /** How long an unstored response waits for the Abandon call before it is sent anyway. */
 const ABANDON_TIMEOUT = 2_000;
-/** Statuses with which authentication and rate limiters refuse a request before any work is done. */
+/** Statuses with which authentication and rate limiters refuse a request. A handler may also pass them on from a provider. */
 const REFUSALS: ReadonlySet<number> = new Set([401, 429]);
 
 /** An execution as an inner layer of the middleware sees it. */
 export type OuterExecution = Pick<
   Execution<never>,
-  "handle" | "failOpen" | "holds" | "join" | "reject" | "watchRouter"
+  "handle" | "failOpen" | "holds" | "join" | "reject" | "watchRouter" | "enterBody"
 >;
 
 export interface ResponseOrigin {
@@ -56,6 +56,7 @@ export class Execution<R> {
   #isRejected = false;
   /** Stays `unobserved` unless the adapter intercepts the call of the handler. */
   #entry: "unobserved" | "pending" | "entered" | "forbidden" = "unobserved";
+  #isBodyEntered = false;
   #error: { readonly thrown: unknown } | undefined;
   /** The handler's promise, if the framework exposes it. */
   #work: Promise<unknown> | undefined;
@@ -163,6 +164,11 @@ export class Execution<R> {
     this.#entry = "entered";
   }
 
+  /** Records that the handler's own code has started, and not merely a function that may be a rate limiter or contain one. */
+  enterBody(): void {
+    this.#isBodyEntered = true;
+  }
+
   #checkNotEnded(): void {
     if (this.#entry === "forbidden") {
       throw new LeaseLost("RELEASED", "the request ended before its handler started");
@@ -245,6 +251,10 @@ export class Execution<R> {
     const hasStarted = this.#entry === "entered" || this.#routers.some((isRouted) => isRouted?.());
     const redirect = this.#hasDefaultStatuses && !hasStarted ? routingRedirect(response, this.#url) : undefined;
     const isRefusal = this.#hasDefaultStatuses && REFUSALS.has(response.status) && !isStillRunning;
+    if (isRefusal && this.#isBodyEntered && !this.#isUsed) {
+      await this.#abandon(this.#effect, `the handler responded with status ${response.status}`);
+      return "send";
+    }
     const failedBeforeEntry =
       this.#entry === "pending" &&
       !this.#reads.isRead &&
@@ -327,7 +337,7 @@ export class Execution<R> {
     try {
       await claim.complete(record, record === undefined ? {} : { responseRetention });
     } catch (error) {
-      if (!(error instanceof ClaimlockError) || error.kind !== "INVALID" || record === undefined) {
+      if (!(error instanceof ClaimlockError) || error.kind !== "INVALID" || !record || this.#claim.unresolved?.()) {
         throw error;
       }
       // The response exceeds the server's limits. Complete the claim without it.

@@ -1,67 +1,123 @@
-import type { FastifyInstance, FastifyRequest, RouteOptions } from "fastify";
+import type { FastifyInstance, RouteOptions } from "fastify";
+import { BadOptions } from "./options.js";
 
 /** What Fastify's route options and its compiled route context have in common. */
-export type Route = Pick<RouteOptions, "config" | "preParsing" | "preHandler" | "handler"> &
-  Partial<Pick<RouteOptions, "method">>;
+export type Route = Pick<RouteOptions, "config" | "preParsing" | "preHandler" | "handler">;
 
-/**
- * Calls `visit` once for each route in a plugin's scope. `followsPlugin` is whether the route was declared after the `register` call.
- *
- * `onRoute` misses routes that were declared before the plugin loaded, which without `await` includes those after `register`. They are
- * visited on their first request. Fastify has no public API for this: an instance-level `preHandler` would run before the route's own,
- * and so possibly before authentication. If the internals used here change, requests to such routes fail instead of running unprotected.
- */
-export function forEachRoute(fastify: FastifyInstance, visit: (route: Route, followsPlugin: boolean) => void): void {
-  const visited = Symbol("claimlock.visited");
-  const loaded = Symbol("claimlock.loaded");
+interface CompiledRoute extends Route {
+  readonly config: NonNullable<Route["config"]> & { method: string | string[]; url: string };
+  readonly server: FastifyInstance;
+  readonly errorHandler: object;
+}
 
-  fastify.addHook("onRoute", (route) => {
-    visit(route, true);
+/** One registration of the plugin. */
+export interface Plugin {
+  /** Whether it protects the routes that have no mark. */
+  readonly isGlobal: boolean;
+  /** Whether it would protect this method of a route. */
+  covers(route: Route, method: string): boolean;
+  protect(route: Route, methods: readonly string[]): void;
+}
+
+interface Registration extends Plugin {
+  readonly scope: FastifyInstance;
+  /** In the config of the routes that `onRoute` has reported. */
+  readonly visited: symbol;
+  /** In the error handler of the routes that follow the `register` call. */
+  readonly loaded: symbol;
+}
+
+const REGISTRATIONS = Symbol.for("claimlock.registrations");
+
+/** Protects the routes in a plugin's scope, and stops the application from starting if one would be left out. */
+export function protectRoutes(scope: FastifyInstance, plugin: Plugin): void {
+  const [visited, loaded] = [Symbol("claimlock.visited"), Symbol("claimlock.loaded")];
+  scope.addHook("onRoute", (route) => {
+    if (route.config?.idempotency ?? plugin.isGlobal) {
+      plugin.protect(route, [route.method].flat());
+    }
     route.config = Object.assign({ [visited]: true }, route.config);
   });
 
   // Each route inherits the instance's error handler in a step that is queued in declaration order, together with the plugins.
   // Only routes after the `register` call therefore inherit from this marked copy.
-  const handlerKey = findSymbol(fastify, "fastify.errorHandler");
-  if (handlerKey !== undefined) {
-    const handler = Reflect.get(fastify, handlerKey);
-    const copy = Object.assign(Object.create(Object.getPrototypeOf(handler)), handler, { [loaded]: true });
-    Reflect.set(fastify, handlerKey, copy);
+  const handlerKey = findSymbol(scope, "fastify.errorHandler");
+  if (handlerKey === undefined) {
+    throw unreadable();
   }
+  const handler = Reflect.get(scope, handlerKey);
+  const copy = Object.assign(Object.create(Object.getPrototypeOf(handler)), handler, { [loaded]: true });
+  Reflect.set(scope, handlerKey, copy);
 
-  fastify.addHook("onRequest", (request, _reply, done) => {
-    const { config, url } = request.routeOptions;
-    if (!request.is404 && !(visited in config)) {
-      const contextKey = findSymbol(request, "fastify.context");
-      const context: Route & { errorHandler: object } = Object(contextKey && Reflect.get(request, contextKey));
-      if (
-        handlerKey === undefined ||
-        !["config", "preParsing", "preHandler", "handler"].every((name) => name in context)
-      ) {
-        throw new Error(`with this version of Fastify, await app.register(idempotency) before declaring ${url}`);
-      }
-      visit(context, loaded in context.errorHandler);
-      Reflect.set(config, visited, true);
-    }
-    done();
-  });
-}
-
-/** Calls `check` for requests to routes that no registration of the plugin reaches. */
-export function onRequestOutside(fastify: FastifyInstance, check: (request: FastifyRequest) => void): void {
-  // An encapsulated instance has its parent as prototype, so descendants inherit the mark.
-  const registered = Symbol.for("claimlock.registered");
-  Reflect.set(fastify, registered, true);
-  let root = fastify;
+  // An encapsulated instance has its parent as prototype.
+  let root: FastifyInstance & { [REGISTRATIONS]?: Registration[] } = scope;
   while (Object.getPrototypeOf(root)?.addHook !== undefined) {
     root = Object.getPrototypeOf(root);
   }
-  root.addHook("onRequest", (request, _reply, done) => {
-    if (!(registered in request.server)) {
-      check(request);
+  const registrations = root[REGISTRATIONS] ?? [];
+  root[REGISTRATIONS] = registrations;
+  if (registrations.push({ ...plugin, scope, visited, loaded }) === 1) {
+    root.addHook("onReady", async () => protectRemaining(compiledRoutes(root), registrations));
+  }
+}
+
+/**
+ * `onRoute` misses the routes that were declared before the plugin loaded, which without `await` includes those after `register`.
+ * An instance-level `preHandler` would not do for them: it runs before the route's own, and so possibly before authentication.
+ */
+function protectRemaining(routes: readonly CompiledRoute[], registrations: readonly Registration[]): void {
+  const reaches = ({ scope }: Registration, { server }: CompiledRoute) =>
+    scope === server || Object.prototype.isPrototypeOf.call(scope, server);
+  const unused = registrations.filter((each) => each.isGlobal && !routes.some((route) => reaches(each, route)));
+  const mistakes = routes.flatMap((route) => {
+    const { idempotency: mark, method, url } = route.config;
+    const methods = [method].flat();
+    const own = registrations.filter((each) => reaches(each, route));
+    const applied = own.filter((each) => mark ?? (each.isGlobal && each.loaded in route.errorHandler));
+    for (const each of applied.filter(({ visited }) => !(visited in route.config))) {
+      each.protect(route, methods);
     }
-    done();
+    const isMissedBy = (plugins: readonly Plugin[]) =>
+      plugins.some((each) => methods.some((name) => each.covers(route, name)));
+    if (mark === false || applied.length > 0) {
+      return [];
+    }
+    if (isMissedBy(own.filter(({ isGlobal }) => isGlobal))) {
+      return `${method} ${url} is declared before the plugin: declare it after the register call, or mark it with { config: { idempotency: true } }`;
+    }
+    return isMissedBy(mark ? registrations : unused)
+      ? `${method} ${url} is outside the plugin's encapsulation context: register the plugin on a parent of this route, or wrap the plugin that registers it in fastify-plugin`
+      : [];
   });
+  if (mistakes.length > 0) {
+    const exemption = "To exempt a route, give it { config: { idempotency: false } }";
+    throw new BadOptions(["idempotency keys would be ignored:", ...mistakes, exemption].join("\n"));
+  }
+}
+
+/** Fastify has no public list of its routes, but `printRoutes` passes each to a function that it keeps in its argument. */
+function compiledRoutes(root: FastifyInstance): CompiledRoute[] {
+  const routes = new Set<CompiledRoute>();
+  for (const method of root.supportedMethods) {
+    let isSeen = false;
+    const collect = ({ store }: { store: CompiledRoute }) => {
+      isSeen = ["config", "server", "errorHandler", "preParsing", "preHandler", "handler"].every(
+        (name) => name in Object(store),
+      );
+      routes.add(store);
+      return {};
+    };
+    const options = { method, includeMeta: true };
+    const tree = root.printRoutes(Object.defineProperty(options, "buildPrettyMeta", { get: () => collect, set() {} }));
+    if (!isSeen && tree.includes(method)) {
+      throw unreadable();
+    }
+  }
+  return [...routes];
+}
+
+function unreadable(): Error {
+  return new Error("cannot read the routes of this version of Fastify: upgrade @claimlock/client");
 }
 
 export function findSymbol(target: object | null, description: string): symbol | undefined {

@@ -32,6 +32,11 @@ const FROM_HANDLER = { isRequestTruncated: false, isFromHandler: true };
 /** "Client closed request". Only access logs see it. */
 const CLIENT_GONE = 499;
 
+/** The request's execution, if a layer of the middleware has claimed it and is running its handler. */
+export function fetchExecutionOf(request: object, raw: Request): OuterExecution | undefined {
+  return executions.get(request) ?? executions.get(raw);
+}
+
 /** Runs a fetch-style handler under a claim, or responds in its place. */
 export async function protectFetch<R extends object>(guard: Guard<R>, exchange: FetchExchange<R>): Promise<Response> {
   const { request, raw, baseline = [] } = exchange;
@@ -45,7 +50,7 @@ export async function protectFetch<R extends object>(guard: Guard<R>, exchange: 
     content: () => readContent(exchange, guard.options.maxBody),
     signal: raw.signal,
     scopeArgs: exchange.args,
-    outer: executions.get(request) ?? executions.get(raw),
+    outer: fetchExecutionOf(request, raw),
   });
   switch (admission.is) {
     case "unprotected":

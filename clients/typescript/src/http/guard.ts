@@ -12,7 +12,7 @@ import { negotiate } from "./encoding.js";
 import { Execution, type OuterExecution } from "./execution.js";
 import { isResponse, responseHeaders } from "./fetch-response.js";
 import { type Content, contentOfSelection } from "./fingerprint.js";
-import { type HeaderLine, REPLAYED, storedHeaders } from "./headers.js";
+import { type HeaderLine, REPLAYED, replayedHeaders, storedHeaders } from "./headers.js";
 import { MalformedKey, parseKey } from "./key.js";
 import { type KeyedRequest, REFERENCE_STATUS } from "./keyed-request.js";
 import type { Awaitable, Hook, ResolvedOptions, RestoredResponse } from "./options.js";
@@ -68,17 +68,17 @@ export class Guard<R> {
     return this.options.client ?? claimlock();
   }
 
-  /** Whether this HTTP method is protected. */
+  /** Whether a request with this HTTP method and a key is protected. */
   covers(method: string | undefined): boolean {
-    return this.options.methods.has(method ?? "");
+    return this.options.covers(method ?? "");
   }
 
   /** Returns the key, a problem response, or undefined if an optional key is absent. */
-  #key(values: readonly string[]): string | StoredResponse | undefined {
-    const { header, required } = this.options;
+  #key(incoming: IncomingRequest): string | StoredResponse | undefined {
+    const { header, required, methods } = this.options;
     try {
-      const key = parseKey(values);
-      if (key === undefined && required) {
+      const key = parseKey(incoming.header(header));
+      if (key === undefined && required && methods.has(incoming.method)) {
         const detail = `The ${header} header is required. Send a unique value, such as a UUID, and reuse it when you retry the request.`;
         return this.problem("key-missing", detail);
       }
@@ -124,7 +124,7 @@ export class Guard<R> {
 
   async #admit(request: R, incoming: IncomingRequest): Promise<Admission<R>> {
     const { options } = this;
-    const key = this.covers(incoming.method) ? this.#key(incoming.header(options.header)) : undefined;
+    const key = this.covers(incoming.method) ? this.#key(incoming) : undefined;
     if (typeof key !== "string") {
       return key === undefined ? { is: "unprotected" } : respondWith(key);
     }
@@ -268,7 +268,8 @@ export class Guard<R> {
       return this.problem("response-gone", detail);
     }
     this.callHook(this.options.onReplayed, keyed, "replayed");
-    return new StoredResponse(response.status, response.body, [...response.headers, [REPLAYED, "true"]]);
+    const headers = replayedHeaders(response.headers, this.options.responseHeaders);
+    return new StoredResponse(response.status, response.body, [...headers, [REPLAYED, "true"]]);
   }
 
   async #restore(keyed: KeyedRequest<R>, { body }: StoredResponse): Promise<StoredResponse | undefined> {

@@ -22,8 +22,21 @@ const NEVER_STORED = new Set([
   "content-length",
   REPLAYED.toLowerCase(),
 ]);
-/** Valid only for the original response. A filter can opt in to storing them. */
-const OMITTED_BY_DEFAULT = new Set(["set-cookie", "date"]);
+/** Only the first caller receives these, unless a filter opts in to storing them. */
+const CREDENTIALS = new Set([
+  "set-cookie",
+  "set-cookie2",
+  "authorization",
+  "authentication-info",
+  "proxy-authentication-info",
+  "x-auth-token",
+]);
+/** The gateway stores this for its own use. */
+const GATEWAY_HOST = "claimlock-host-sha256";
+
+export function isCredential(name: string): boolean {
+  return CREDENTIALS.has(name.toLowerCase());
+}
 
 /** Selects the headers to store, preserving their order. */
 export function storedHeaders(headers: readonly HeaderLine[], filter?: HeaderFilter): HeaderLine[] {
@@ -38,8 +51,16 @@ export function storedHeaders(headers: readonly HeaderLine[], filter?: HeaderFil
     if (NEVER_STORED.has(lower) || named.includes(lower)) {
       return false;
     }
-    const byDefault = !OMITTED_BY_DEFAULT.has(lower);
+    const byDefault = lower !== "date" && !CREDENTIALS.has(lower);
     return filter === undefined ? byDefault : filter(lower, byDefault);
+  });
+}
+
+/** Selects the stored headers to replay. Whoever stored them may have kept a credential. */
+export function replayedHeaders(headers: readonly HeaderLine[], filter?: HeaderFilter): HeaderLine[] {
+  return headers.filter(([name]) => {
+    const lower = name.toLowerCase();
+    return CREDENTIALS.has(lower) ? filter?.(lower, false) : lower !== GATEWAY_HOST;
   });
 }
 

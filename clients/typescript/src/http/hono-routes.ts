@@ -1,6 +1,3 @@
-import { warnOnce } from "../util/warnings.js";
-import type { Mount } from "./mount.js";
-
 interface Route {
   readonly method: string;
   readonly path: string;
@@ -16,33 +13,34 @@ function unwrap(handler: Route["handler"]): Route["handler"] {
   const holdsFunction = (key: PropertyKey) =>
     typeof Object.getOwnPropertyDescriptor(handler, key)?.value === "function";
   if (handler.name === "handler" && handler.length === 2 && Reflect.ownKeys(handler).some(holdsFunction)) {
-    warnOnce(
-      "cannot read the sub-applications of this version of Hono, so a retry may repeat work: upgrade @claimlock/client",
-    );
+    throw new Error("cannot read the sub-applications of this version of Hono: upgrade @claimlock/client");
   }
   return handler;
 }
 
 /** Whether a function belongs to a route. `use` and `all` register alike, but only middleware takes `next`. */
-export function isHandler(route: Route): boolean {
-  return route.method !== "ALL" || unwrap(route.handler).length < 2;
+function isHandler(route: Route): boolean {
+  return route.method !== "ALL" || isTerminal(route);
 }
 
-/** Recognises the middleware of `hono/timeout`. */
-export function isTimeout({ handler }: Route): boolean {
-  return /^timeout\d*$/.test(unwrap(handler).name ?? "");
+/** Whether a function does not take `next`, and so cannot be middleware. */
+function isTerminal({ handler }: Route): boolean {
+  return unwrap(handler).length < 2;
 }
 
-/** Where the first of a request's remaining functions is mounted. */
-export function mountOf(routes: readonly Route[]): Mount {
+/** Whether the middleware of `hono/timeout` precedes the handler. */
+export function hasTimeout(routes: readonly Route[]): boolean {
+  const isTimeout = ({ handler }: Route) => /^timeout\d*$/.test(unwrap(handler).name ?? "");
+  const first = routes.find((route) => isTerminal(route) || isTimeout(route));
+  return first !== undefined && !isTerminal(first);
+}
+
+/** Whether the first of a request's remaining functions is mounted on one route. */
+export function isOnRoute(routes: readonly Route[]): boolean {
   const [own] = routes;
-  if (own?.method === "ALL" && own.path.endsWith("*")) {
-    // A catch-all handler may be this middleware's route, or a fallback for the whole application.
-    return routes.find(isHandler)?.path === own.path ? "unknown" : "wide";
-  }
-  return routes.some((route) => route.method === own?.method && route.path === own.path && isHandler(route))
-    ? "route"
-    : "unknown";
+  // A catch-all handler may be this middleware's route, or a fallback for the whole application.
+  const isCatchAll = own?.method === "ALL" && own.path.endsWith("*");
+  return !isCatchAll && routes.some((route) => route.method === own?.method && route.path === own.path && isHandler(route));
 }
 
 interface RoutedRequest {
@@ -50,14 +48,11 @@ interface RoutedRequest {
   readonly routeIndex?: number;
 }
 
-/** A request's functions from the running one on, or undefined if they cannot be read. */
-export function remainingRoutes(req: RoutedRequest): readonly Route[] | undefined {
+/** A request's functions from the running one on. */
+export function remainingRoutes(req: RoutedRequest): readonly Route[] {
   const routes = req.matchedRoutes ?? matchResultOf(req)?.map((match) => match?.[0]?.[1]);
   if (typeof routes?.[req.routeIndex ?? -1]?.handler !== "function") {
-    warnOnce(
-      "cannot read the routes of this version of Hono, so any write with a key is protected: upgrade @claimlock/client",
-    );
-    return undefined;
+    throw new Error("cannot read the routes of this version of Hono: upgrade @claimlock/client");
   }
   return routes.slice(req.routeIndex);
 }
@@ -69,8 +64,12 @@ function matchResultOf(req: object): [[unknown, Route]][] | undefined {
     .find(Array.isArray);
 }
 
-/** Returns whether one of the remaining routes has reached a handler. Hono 5 restores `routeIndex` as the chain unwinds. */
-export function watchRoutes(req: RoutedRequest, routes: readonly Route[]): () => boolean {
+/**
+ * Returns whether the request has reached one of the remaining routes. Hono 5 restores `routeIndex` as the chain unwinds.
+ *
+ * @param onHandler - Called before a function that cannot be middleware.
+ */
+export function watchRoutes(req: RoutedRequest, routes: readonly Route[], onHandler: () => void): () => boolean {
   const first = req.routeIndex ?? 0;
   const outerLayer = Object.getOwnPropertyDescriptor(req, "routeIndex");
   let [current, deepest] = [first, first];
@@ -79,6 +78,10 @@ export function watchRoutes(req: RoutedRequest, routes: readonly Route[]): () =>
     set: (index: number) => {
       outerLayer?.set?.(index);
       [current, deepest] = [index, Math.max(deepest, index)];
+      const route = routes[index - first];
+      if (route !== undefined && isTerminal(route)) {
+        onHandler();
+      }
     },
   });
   return () => routes.slice(0, deepest - first + 1).some(isHandler);

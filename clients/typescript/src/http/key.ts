@@ -1,6 +1,5 @@
 import type { IncomingMessage } from "node:http";
 import { parseItem } from "structured-headers";
-import { warnOnce } from "../util/warnings.js";
 
 const MAX_KEY_LENGTH = 255;
 /** Printable ASCII except the structured-field delimiters: space, quote, comma, semicolon and backslash. */
@@ -23,7 +22,9 @@ export function requestHeader({ headers, rawHeaders }: IncomingMessage, header: 
   const sent = headerValues(rawHeaders ?? [], header);
   const current = headers[header.toLowerCase()] ?? headers[header];
   if (sent.length === 1 && current != null && current !== sent[0] && header !== "accept-encoding") {
-    warnOnce(`middleware changed ${header}, but the key is used as sent: use scope to keep callers' keys separate`);
+    throw new TypeError(
+      `middleware changed ${header}, but a key is used as sent: leave it unchanged, and use scope to keep callers' keys separate`,
+    );
   }
   return sent.length > 0 || current == null ? sent : [current].flat().map(String);
 }

@@ -1,5 +1,5 @@
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { IncomingMessage, ServerResponse } from "node:http";
+import { type IncomingMessage, ServerResponse } from "node:http";
 import type { StoredResponse } from "../types.js";
 import { shared } from "../util/copies.js";
 import { Cancellation } from "../util/signals.js";
@@ -65,6 +65,10 @@ export async function protect<R>(guard: Guard<R>, exchange: NodeExchange<R>): Pr
   const { options } = guard;
   if (!guard.covers(req.method)) {
     return { is: "unprotected" };
+  }
+  // `ResponseCapture` needs it, or a failed response could be stored.
+  if (res instanceof ServerResponse && !Reflect.has(res, "_header")) {
+    throw new Error("cannot mark headers as sent in this version of Node.js: upgrade @claimlock/client");
   }
   // A disconnect discards a peeked body before the application's parser can read it.
   const isReadAhead = exchange.content === undefined && options.fingerprint === undefined && isUnread(req);

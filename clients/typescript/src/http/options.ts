@@ -77,7 +77,10 @@ export interface CommonOptions<R> {
   onLeaseOver: LeaseOverPolicyName;
   /** Reject requests without a key with 400. If false, they run unprotected. Default: true. */
   required?: boolean | undefined;
-  /** The HTTP methods to protect. Default: on one route, all but GET, HEAD, OPTIONS and TRACE; otherwise POST and PATCH. */
+  /**
+   * The HTTP methods to protect. Default: all but GET, HEAD, OPTIONS and TRACE. Unless the mark is on one route, only POST and PATCH
+   * then need a key.
+   */
   methods?: Iterable<string> | undefined;
   /** The key header. Default: `Idempotency-Key`. */
   header?: string | undefined;
@@ -87,10 +90,10 @@ export interface CommonOptions<R> {
   operation?: ((request: R) => Awaitable<string>) | undefined;
   /**
    * The statuses to store; any other abandons the claim with an unknown effect. Default: 200 to 499 except 408, 409, 425 and 429.
-   * Unless this is set, a 401, 429 or routing redirect frees the key if the handler has not saved a checkpoint, derived an ID or started a step.
+   * Unless this is set or the claim was used, a 401, 429 or routing redirect frees the key if the handler is not known to have started.
    */
   storedStatuses?: Iterable<number> | ((status: number) => boolean) | undefined;
-  /** Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers. */
+  /** Selects the response headers to store. Default: all except credentials such as Set-Cookie, Date and hop-by-hop headers. */
   responseHeaders?: HeaderFilter | undefined;
   /** How long a key is retained. Default: 24 h. */
   retention?: number | undefined;
@@ -166,7 +169,10 @@ export interface ResolvedOptions<R> extends Omit<CommonOptions<R>, "storedStatus
   onLeaseOver: OnLeaseOver;
   hasDefaultStatuses: boolean;
   required: boolean;
+  /** The methods that are protected even if the request has no key. */
   methods: ReadonlySet<string>;
+  /** Whether a method is protected if the request has a key. */
+  covers: (method: string) => boolean;
   header: string;
   stores: (status: number) => boolean;
   failOpen: boolean;
@@ -223,13 +229,15 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): ResolvedOpti
     throw new BadOptions("methods must be a list, such as ['POST']");
   }
   const { storedStatuses, methods, ...options } = given;
+  const names = readMethods(methods);
   return {
     ...options,
     scope: given.scope,
     onLeaseOver,
     hasDefaultStatuses: storedStatuses === undefined,
     required: given.required ?? true,
-    methods: readMethods(methods),
+    methods: names,
+    covers: (method) => (methods === undefined ? !READ_METHODS.has(method) : names.has(method)),
     header: given.header ?? "Idempotency-Key",
     stores: statuses(storedStatuses),
     failOpen: given.failOpen ?? false,
@@ -241,14 +249,15 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): ResolvedOpti
   };
 }
 
-const WRITE_METHODS = METHODS.filter((method) => !["GET", "HEAD", "OPTIONS", "TRACE"].includes(method));
+const READ_METHODS: ReadonlySet<string> = new Set(["GET", "HEAD", "OPTIONS", "TRACE"]);
+const WRITE_METHODS = METHODS.filter((method) => !READ_METHODS.has(method));
 
 /** The options of a mark on one route. Only the mark's own `methods` can leave a write unprotected. */
 export function routeOptions<R>(inherited: Pick<CommonOptions<R>, "methods">, mark: object): IdempotencyOptions<R> {
   return mergeOptions({ ...inherited, methods: [...WRITE_METHODS, ...(inherited.methods ?? [])] }, mark);
 }
 
-export function readMethods(methods: Iterable<string> | undefined): ReadonlySet<string> {
+function readMethods(methods: Iterable<string> | undefined): ReadonlySet<string> {
   const names = Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase());
   const unknown = names.find((name) => !METHODS.includes(name));
   if (unknown !== undefined) {

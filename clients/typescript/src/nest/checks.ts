@@ -34,7 +34,7 @@ export class ModuleCheck implements NestInterceptor, OnModuleInit {
   intercept(context: ExecutionContext, next: CallHandler): Observable<unknown> {
     // `checkMarks` recognises a route that also handles messages only by a private metadata key.
     if (context.getType() !== "http" && Reflect.hasMetadata(IDEMPOTENT, context.getHandler())) {
-      warnOnce(
+      throw new BadOptions(
         `@Idempotent() on ${context.getClass().name}.${context.getHandler().name} does not protect ${context.getType()} calls: inject Claimlock and call idempotent()`,
       );
     }

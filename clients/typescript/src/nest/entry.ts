@@ -33,8 +33,12 @@ export const entryInterceptor: NestInterceptor = {
         mayEmitAgain = isObservable(value);
       };
       const stop = new Subject<void>();
+      const body = bodies.get(context.getHandler());
       const enter = (run: () => unknown): unknown => {
         isRunning = true;
+        if (body !== undefined && isMethodDefinition(body)) {
+          execution.enterBody();
+        }
         const result = callHandler(req, run, work);
         if (result instanceof Promise) {
           result.then(returned, () => {});
@@ -43,7 +47,7 @@ export const entryInterceptor: NestInterceptor = {
         }
         return result;
       };
-      const results = expected.run({ body: bodies.get(context.getHandler()), enter }, () => next.handle());
+      const results = expected.run({ body, enter }, () => next.handle());
       const forward = tap((result) => {
         hasResult = true;
         if (!mayEmitAgain) {
@@ -84,6 +88,11 @@ export const entryInterceptor: NestInterceptor = {
     });
   },
 };
+
+/** Distinguishes a class's own method from a decorator's wrapper, which may be a rate limiter, and may have copied the name. */
+function isMethodDefinition(method: Handler): boolean {
+  return /^(?:async\s+)?([^\s(]+)\s*\(/.exec(String(method))?.[1] === method.name;
+}
 
 /** Whether the handler's start is certain to be reported. */
 export function reportsEntry(handler: object): boolean {

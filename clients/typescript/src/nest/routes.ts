@@ -8,9 +8,10 @@ import { MULTIPART } from "../http/form.js";
 import { Guard } from "../http/guard.js";
 import { mediaType } from "../http/headers.js";
 import { type IdempotencyOverrides, mergeOptions, readOptions, routeOptions } from "../http/options.js";
-import { warnOfUnknown } from "../util/warnings.js";
+import { checkOptions } from "../util/check-options.js";
 import { checkMarks } from "./checks.js";
 import { entryInterceptor, type Handler, observed, reportsEntry } from "./entry.js";
+import { checkCronLocks } from "./locked.js";
 import { checkMetadata, isRoute } from "./metadata.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, IDEMPOTENT, type NestRequest } from "./options.js";
 
@@ -51,11 +52,12 @@ export class IdempotentRoutes implements OnModuleInit {
   }
 
   onModuleInit(): void {
-    warnOfUnknown("ClaimlockModule", this.#options, ["client", "settings", "idempotency"]);
+    checkOptions("ClaimlockModule", this.#options, ["client", "settings", "idempotency"]);
     for (const { instance, metatype } of [...this.#discovery.getControllers(), ...this.#discovery.getProviders()]) {
       const prototype = instance ? Object.getPrototypeOf(instance) : metatype?.prototype;
       if (prototype) {
         checkMarks(prototype, this.#scanner.getAllMethodNames(prototype));
+        checkCronLocks(prototype, this.#scanner.getAllMethodNames(prototype));
       }
     }
     const keyHeaders = new Set<string>();

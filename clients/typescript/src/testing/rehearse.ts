@@ -2,10 +2,12 @@ import { decode, encode, encodeInput, type StoredResult } from "../effects/resul
 import { INTERNALS, type Resumable } from "../effects/resumable.js";
 import { runSteps } from "../effects/run.js";
 import { referenceOf } from "../effects/sql.js";
-import { checkCall } from "../effects/steps.js";
+import { checkCall, checkWrite } from "../effects/steps.js";
 import { restore } from "../effects/stored-value.js";
+import { type Checks, checksOf } from "../effects/strictness.js";
 import { type ExternalCall, NOT_FOUND, type Parsing } from "../effects/types.js";
 import { ClaimlockError, NoEffect } from "../errors.js";
+import { checkOptions } from "../util/check-options.js";
 
 /** The database's limit for an input or a result. */
 const MAX_BYTES = 65_536;
@@ -42,14 +44,16 @@ export interface Rehearsal<Result> {
 export async function rehearse<Input, Result>(
   resumable: Resumable<Input, Result>,
   input: Input,
-  { interrupt = true, key = "rehearsal", scope = "" }: RehearsalOptions = {},
+  options: RehearsalOptions = {},
 ): Promise<Rehearsal<Result>> {
+  checkOptions("rehearse", options, ["interrupt", "key", "scope"]);
+  const { interrupt = true, key = "rehearsal", scope = "" } = options;
   const text = checkSize(await encodeInput(input), "the input");
   const history: History = {
     key,
     scope,
     interrupt,
-    isStrict: resumable[INTERNALS].isStrict,
+    checks: (isFirstStep) => checksOf({ ...resumable[INTERNALS].options, input }, { isFirstStep, isRehearsal: true }),
     steps: [],
     tried: new Set(),
   };
@@ -76,7 +80,7 @@ type History = Readonly<{
   key: string;
   scope: string;
   interrupt: boolean;
-  isStrict: boolean;
+  checks(isFirstStep: boolean): Checks;
   steps: Step[];
   tried: Set<string>;
 }>;
@@ -129,18 +133,23 @@ class RehearsedRun {
     work: (transaction: D) => PromiseLike<T> | T,
     options: Parsing<T> = {},
   ): Promise<T> {
+    checkWrite(work, options);
+    const checks = this.#history.checks(this.#position === 0);
     const step = await this.#reach(name, false);
+    checks.beforeEffect?.(name);
     step.stored ??= await this.#encode(await work(transaction), step);
     this.#position++;
-    return restore(step.stored, `result of step "${name}"`, options, this.#history.isStrict);
+    return restore(step.stored, `result of step "${name}"`, options, checks.write);
   }
 
   async callOnce<T>(_database: unknown, name: string, call: ExternalCall<T>): Promise<T> {
     checkCall(call);
+    const checks = this.#history.checks(this.#position === 0);
     const step = await this.#reach(name, true);
+    checks.beforeEffect?.(name, call);
     this.#position++;
     step.stored ??= await this.#call(step, call);
-    return restore(step.stored, `result of step "${name}"`, call, this.#history.isStrict);
+    return restore(step.stored, `result of step "${name}"`, call, checks.call);
   }
 
   async #call(step: Step, call: ExternalCall<unknown>): Promise<StoredResult> {

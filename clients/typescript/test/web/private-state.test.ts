@@ -9,7 +9,7 @@ import { Hono } from "hono";
 import { timeout } from "hono/timeout";
 import { idempotency } from "../../src/express.js";
 import { honoIdempotency } from "../../src/fetch.js";
-import { isTimeout } from "../../src/http/hono-routes.js";
+import { hasTimeout } from "../../src/http/hono-routes.js";
 import { ClaimlockModule, Idempotent } from "../../src/nest.js";
 import { listen } from "./adapters.js";
 import { world } from "./support.js";
@@ -57,7 +57,7 @@ test("a disconnect is hidden without _closed", async (t) => {
 });
 
 test("Hono: a timeout in nested applications", () => {
-  assert.ok(mounted(mounted(new Hono().use(timeout(1)))).routes.some(isTimeout));
+  assert.ok(hasTimeout(mounted(mounted(new Hono().use(timeout(1)))).routes));
 });
 
 test("NestJS: a marked route warns outside HTTP", async (t) => {
