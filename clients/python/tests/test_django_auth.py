@@ -410,9 +410,13 @@ def test_changed_internals(post: Any, view: Any, monkeypatch: Any) -> None:
     assert runs == []
 
 
-def test_lock_in_atomic_warns(docs: Any, claimlock_client: Claimlock, name: str, caplog: Any) -> None:
-    work = transaction.atomic(claimlock.locked(name, client=claimlock_client)(lambda: 1))
-    assert work() == work() == caplog.text.count("before the commit")
+def test_unreadable_writes_are_refused(docs: Any, claimlock_client: Claimlock, name: str, monkeypatch: Any) -> None:
+    work = claimlock.idempotent(name, on_lease_over="mark_uncertain", client=claimlock_client)(lambda: runs.append(1))
+    monkeypatch.setattr("claimlock._core.idempotency.write_marker.read", Mock(side_effect=connection.Database.Error))
+    with transaction.atomic(), pytest.raises(claimlock.UsageError, match="transactional=True"):
+        work()
+    work()
+    assert runs == [1]
 
 
 def late_middleware(get_response: Any) -> Any:

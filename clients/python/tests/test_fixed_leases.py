@@ -56,7 +56,7 @@ def test_throttle(claimlock_service, name, across, attempt, renew):
         client = Claimlock(endpoint)
         def attempt():
             if {attempt.format(renew)}:
-                print("ran", flush=True)
+                os.write(1, b"ran\\n")  # One write, because the client's thread logs.
         def attempt_and_flush():
             attempt()
             gc.collect()

@@ -132,7 +132,7 @@ def test_functions(claimlock_client, name, charge, kind):
 
 def test_task_is_postponed(claimlock_client, name, charge, monkeypatch):
     @Celery(set_as_current=False).task(name=name, shared=False)
-    @idempotent_task(on_lease_over="take_over", in_flight="ignore", client=claimlock_client)
+    @idempotent_task(scope="tasks", on_lease_over="take_over", in_flight="ignore", client=claimlock_client)
     def task():
         return charge(current_claim())
 

@@ -33,7 +33,7 @@ def remove[T](value: T) -> T:
         return cast(T, response)
     if type(value) is not tuple:
         return value
-    items = [remove(item) for item in value]
+    items = [remove(item) for item in cast("tuple[Any, ...]", value)]
     if len(items) in (2, 3) and (flask := sys.modules.get("flask")) and flask.has_request_context():
         # Any pair that ends in a dict looks like Flask's (body, headers), and a payment has an "authorization" too.
         is_response = _is_werkzeug_response(items[0]) or (len(items) == 3 and str(items[1])[:3].isdecimal())
