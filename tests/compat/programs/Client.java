@@ -236,7 +236,12 @@ class JavaV2 {
     try (var context =
         Client.start(JavaV2.class, "--claimlock.tenant=java --claimlock.http.paths=/orders")) {
       var client = context.getBean(Claimlock.class);
-      var text = ClaimOptions.key("stored-text").scope("ann").operation("charge").json("{\"a\":1}");
+      var text =
+          ClaimOptions.key("stored-text")
+              .scope("ann")
+              .operation("charge")
+              .json("{\"a\":1}")
+              .onLeaseOver(OnLeaseOver.TAKE_OVER);
       check(client.idempotent(text, Codec.TEXT, claim -> stored("thé")).value().equals("thé"));
       check(client.claim(text.operation("refund")).equals(new ClaimResult.Mismatch("charge")));
 
@@ -275,6 +280,7 @@ class JavaV3 {
 
   @Idempotent(
       key = "charge-#{#id}",
+      scope = "",
       payload = "#{#id}",
       codec = "text",
       onLeaseOver = OnLeaseOver.TAKE_OVER)
@@ -282,7 +288,7 @@ class JavaV3 {
     return stored("thé");
   }
 
-  @Idempotent(key = "count-#{#days.size()}", onLeaseOver = OnLeaseOver.TAKE_OVER)
+  @Idempotent(key = "count-#{#days.size()}", scope = "", onLeaseOver = OnLeaseOver.TAKE_OVER)
   public Map<String, Object> count(Set<DayOfWeek> days) {
     return stored(Map.of("days", (long) days.size()));
   }

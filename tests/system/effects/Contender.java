@@ -5,6 +5,7 @@ import io.claimlock.Claimlock;
 import io.claimlock.Codec;
 import io.claimlock.LeaseLostException;
 import io.claimlock.LockOptions;
+import io.claimlock.OnLeaseOver;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.nio.file.Files;
@@ -31,7 +32,8 @@ public final class Contender {
     int status = 200;
     try {
       if (name.startsWith("claim")) {
-        CLIENT.idempotent(ClaimOptions.key(name).maxWait(WAIT), Codec.TEXT, claim -> work(name));
+        var key = ClaimOptions.key(name).onLeaseOver(OnLeaseOver.TAKE_OVER).maxWait(WAIT);
+        CLIENT.idempotent(key, Codec.TEXT, claim -> work(name));
       } else {
         CLIENT.withLock(LockOptions.resource(name).maxWait(WAIT), lock -> work(name));
       }

@@ -23,8 +23,7 @@ LIBRARIES = {
     "python-async": [*PYTHON, "async"],
     "typescript": TYPESCRIPT,
     "go": ["target/go/conformance", "driver"],
-    # As its guide says, because the JVM would keep a headless Service's old addresses for 30 s.
-    "java": ["env", "JAVA_TOOL_OPTIONS=-Dsun.net.inetaddr.ttl=1", "clients/java/conformance/run.sh", "Driver"],
+    "java": ["clients/java/conformance/run.sh", "Driver"],
     "rust": [str(Path(os.environ["CLAIMLOCK_BIN"]).with_name("claimlock-rust-driver"))],
 }
 WITHOUT_OPTIONS = [sys.executable, "-c", "import client; client.OPTIONS.clear(); client.main()"]

@@ -14,14 +14,17 @@ import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelBuilder;
 import java.net.URI;
 import java.util.ArrayList;
+import java.util.HashSet;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Consumer;
 
 /**
- * Owns the gRPC channel, and replaces it after a failure. The new one uses the next endpoint and
- * the current TLS files, and is not subject to gRPC's reconnect backoff of up to two minutes.
+ * Owns the gRPC channel, and replaces it after a failure. The new one uses the next endpoint, its
+ * current addresses and the current TLS files, and is not subject to gRPC's reconnect backoff of up
+ * to two minutes.
  */
 @SuppressWarnings("ReferenceEquality") // A replacement is a new instance.
 final class Channels {
@@ -42,6 +45,9 @@ final class Channels {
   private final Consumer<ManagedChannelBuilder<?>> customizer;
   private final List<ManagedChannel> retired = new ArrayList<>();
 
+  /** The endpoints whose next channel bypasses the JVM's DNS cache. */
+  private final Set<URI> stale = new HashSet<>();
+
   /** Null unless this is a channel for renewals or for excess waiters. */
   private final Channels primary;
 
@@ -51,6 +57,8 @@ final class Channels {
   private int next;
   private ChannelCredentials credentials = InsecureChannelCredentials.create();
   private ManagedChannel current;
+  private URI endpoint;
+  private boolean isRespelled;
   private long firstUsedAt = -1;
   private boolean isSuspect;
 
@@ -162,6 +170,12 @@ final class Channels {
 
   private void replace() {
     ManagedChannel old = current;
+    if (isRespelled && old.getState(false) == ConnectivityState.TRANSIENT_FAILURE) {
+      // The resolver may be case-sensitive, as jdk.net.hosts.file is, or unavailable.
+      stale.remove(endpoint);
+    } else {
+      stale.add(endpoint);
+    }
     current = build();
     firstUsedAt = -1;
     isSuspect = false;
@@ -183,7 +197,7 @@ final class Channels {
   }
 
   private ManagedChannel build() {
-    URI endpoint = endpoints.get(next);
+    endpoint = endpoints.get(next);
     next = (next + 1) % endpoints.size();
     if (tls != null) {
       credentials = tls.reload();
@@ -192,7 +206,9 @@ final class Channels {
     if (!authority.matches(".*:\\d+")) {
       authority += tls == null ? ":80" : ":443";
     }
-    String target = "dns:///" + authority.replace("[", "%5B").replace("]", "%5D");
+    String resolved = stale.contains(endpoint) ? DnsCache.respell(authority) : authority;
+    isRespelled = !resolved.equals(authority);
+    String target = "dns:///" + resolved.replace("[", "%5B").replace("]", "%5D");
     ManagedChannelBuilder<?> builder =
         Grpc.newChannelBuilder(target, credentials)
             .userAgent("claimlock-java")
@@ -204,6 +220,9 @@ final class Channels {
             // The shortest interval that grpc-java allows.
             .keepAliveTime(10, SECONDS)
             .keepAliveTimeout(2500, MILLISECONDS);
+    if (isRespelled) {
+      builder.overrideAuthority(authority);
+    }
     customizer.accept(builder);
     return builder.build();
   }

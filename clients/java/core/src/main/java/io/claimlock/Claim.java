@@ -87,6 +87,13 @@ public final class Claim extends Lease implements ClaimResult, Steps {
   }
 
   static ClaimResult request(Session session, ClaimOptions options, boolean waitsForSlot) {
+    if (options.request.getOnLeaseOver() == LeaseOverPolicy.LEASE_OVER_POLICY_UNSPECIFIED) {
+      throw new IllegalArgumentException(
+          "a claim needs a policy for work that fails or crashes: add"
+              + " .onLeaseOver(OnLeaseOver.MARK_UNCERTAIN) to block retries until an operator"
+              + " resolves the claim, or .onLeaseOver(OnLeaseOver.TAKE_OVER) to run the work again,"
+              + " as 0.7.0 did");
+    }
     boolean isOwnToken = options.request.getClaimToken().isEmpty();
     String token = isOwnToken ? UUID.randomUUID().toString() : options.request.getClaimToken();
     var builder = options.request.toBuilder().setTenant(session.tenant).setClaimToken(token);
@@ -119,7 +126,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
           new Replay(
               Optional.of(response.getReplay())
                   .filter(replay -> replay.hasResponse())
-                  .map(replay -> replay.getResponse()));
+                  .map(replay -> CredentialHeaders.remove(replay.getResponse())));
       case IN_FLIGHT ->
           new InFlight(
               Durations.fromProto(response.getInFlight().getRetryAfter()),
@@ -191,10 +198,18 @@ public final class Claim extends Lease implements ClaimResult, Steps {
 
   /**
    * An idempotency key for another service, the same in every attempt and every language. It
-   * differs between a client that leaves the tenant unset and one that sets {@code default},
-   * although they share the claim, so use {@link #reference} in new code.
+   * differs between the empty tenant and {@code default}, although they share the claim, so use
+   * {@link #reference} in new code.
+   *
+   * @throws IllegalStateException unless the client's tenant is set, even if only as empty
    */
   public String downstreamKey(String name) {
+    if (!session.hasTenant) {
+      throw new IllegalStateException(
+          "downstreamKey depends on the tenant, which is not configured; to keep its current"
+              + " values, set an empty one: settings.tenant(\"\"), claimlock.tenant: \"\" in YAML or"
+              + " CLAIMLOCK_TENANT=\"\"");
+    }
     mayHaveEffect = true;
     return digest(
         Stream.of("claimlock-downstream-1", session.tenant, request.getScope(), key(), name)
@@ -220,8 +235,8 @@ public final class Claim extends Lease implements ClaimResult, Steps {
 
   /**
    * For middleware, after the handler: prevents further steps, and returns the error of an
-   * unresolved one, which may or may not have happened. If there is one, the claim can never be
-   * completed. Completing and abandoning call this themselves.
+   * unresolved one, which may or may not have happened, or is not committed. If there is one, the
+   * claim can never be completed. Completing and abandoning call this themselves.
    */
   public Optional<RuntimeException> endSteps() {
     return steps.end();
@@ -297,7 +312,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
    *
    * <p>If a step is {@linkplain #endSteps unresolved}, abandons the claim and throws its error.
    *
-   * @param response null to store no response
+   * @param response null to store no response. Its {@link CredentialHeaders} are not stored.
    * @param retention how long the key is retained from now, or null for the claim's retention
    * @param responseRetention a shorter retention for the response, or null
    * @throws LeaseLostException if another caller took over, so that nothing was stored
@@ -313,7 +328,7 @@ public final class Claim extends Lease implements ClaimResult, Steps {
             .setReceipt(grant.getReceipt());
     completion = builder.build();
     if (response != null) {
-      builder.setResponse(response);
+      builder.setResponse(CredentialHeaders.remove(response));
     }
     if (retention != null) {
       builder.setRetention(Durations.toProto(retention));
@@ -375,10 +390,10 @@ public final class Claim extends Lease implements ClaimResult, Steps {
     if (!session.leases.contains(this) || isClosed.getAndSet(true)) {
       return;
     }
-    isRunning = false;
     if (completion == null) {
-      session.quietly(this::shutDown);
+      session.quietly(() -> abandon(Effect.UNKNOWN, "closed before the work was completed"));
     } else {
+      isRunning = false;
       session.inBackground(this::retryCompletion);
     }
   }
@@ -387,8 +402,6 @@ public final class Claim extends Lease implements ClaimResult, Steps {
   void shutDown() {
     if (completion != null) {
       retryCompletion();
-    } else if (!isRunning) {
-      abandon(Effect.UNKNOWN, "closed before the work was completed");
     }
   }
 

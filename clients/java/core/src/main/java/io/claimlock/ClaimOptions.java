@@ -13,10 +13,9 @@ public final class ClaimOptions {
     this.request = request.build();
   }
 
-  /** Starts with a key of 1 to 255 printable ASCII characters. */
+  /** Starts with a key of 1 to 255 printable ASCII characters. Also set {@link #onLeaseOver}. */
   public static ClaimOptions key(String key) {
-    return new ClaimOptions(ClaimRequest.newBuilder().setKey(key))
-        .onLeaseOver(OnLeaseOver.TAKE_OVER);
+    return new ClaimOptions(ClaimRequest.newBuilder().setKey(key));
   }
 
   /** The same options for another key. */
@@ -24,8 +23,17 @@ public final class ClaimOptions {
     return new ClaimOptions(request.toBuilder().setKey(key));
   }
 
-  /** The user or merchant who owns the key. By default, all callers share one key space. */
+  /**
+   * The user or merchant who owns the key. If it is unset or empty, all callers share the key.
+   *
+   * @throws IllegalArgumentException if it is null, or a stringified null or object
+   */
   public ClaimOptions scope(String scope) {
+    if (scope == null || Names.isPlaceholder(scope)) {
+      throw new IllegalArgumentException(
+          "the scope is null or a stringified null or object, which users could share;"
+              + " pass the user's ID, or use .scope(\"\") for a key that all callers share");
+    }
     return new ClaimOptions(request.toBuilder().setScope(scope));
   }
 
@@ -54,7 +62,7 @@ public final class ClaimOptions {
     return new ClaimOptions(request.toBuilder().setFingerprint(ByteString.copyFrom(fingerprint)));
   }
 
-  /** Default: {@link OnLeaseOver#TAKE_OVER}. */
+  /** Required, because only you know whether the work is safe to repeat. */
   public ClaimOptions onLeaseOver(OnLeaseOver policy) {
     return new ClaimOptions(
         request.toBuilder()

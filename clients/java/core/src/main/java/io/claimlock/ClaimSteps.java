@@ -10,6 +10,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.BooleanSupplier;
 
 /** Tracks which steps of a claim are unresolved: this attempt does not know if they happened. */
 final class ClaimSteps implements StepContext {
@@ -27,6 +28,7 @@ final class ClaimSteps implements StepContext {
   private final Claim claim;
   private final Set<Step<?>> running = new HashSet<>();
   private final Map<String, RuntimeException> failures = new LinkedHashMap<>();
+  private final Map<Step<?>, BooleanSupplier> transactions = new LinkedHashMap<>();
   private String attempt;
   private boolean isEnded;
 
@@ -85,6 +87,13 @@ final class ClaimSteps implements StepContext {
   }
 
   @Override
+  public synchronized void requireCommit(Step<?> step, BoundExecutor<?> transaction) {
+    if (!isEnded) {
+      transactions.put(step, transaction.watchTransaction());
+    }
+  }
+
+  @Override
   public synchronized void fail(Step<?> step, Throwable cause) {
     if (running.remove(step)) {
       keep(step, Step.unchecked(step.name, cause));
@@ -99,6 +108,17 @@ final class ClaimSteps implements StepContext {
       keep(step, new ClaimRejectedException(message, IN_FLIGHT));
     }
     running.clear();
+    transactions.forEach((step, isOpen) -> {
+      if (isOpen.getAsBoolean()) {
+        String message =
+            "the transaction of step \""
+                + step.name
+                + "\" is still open and could roll back, so no result is stored;"
+                + " begin and commit it inside the claim's work";
+        keep(step, new IllegalStateException(message));
+      }
+    });
+    transactions.clear();
     return failures.isEmpty() ? Optional.empty() : failures.values().stream().max(PRECEDENCE);
   }
 

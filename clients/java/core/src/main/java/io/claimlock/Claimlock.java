@@ -35,6 +35,12 @@ public final class Claimlock implements AutoCloseable {
     this(Settings.fromEnvironment());
   }
 
+  /**
+   * Creates a client from settings.
+   *
+   * @throws IllegalArgumentException if they would ignore {@code CLAIMLOCK_TENANT}, or use a
+   *     credential or TLS files with an unencrypted remote endpoint
+   */
   public Claimlock(Settings settings) {
     session = new Session(settings);
   }
@@ -46,12 +52,13 @@ public final class Claimlock implements AutoCloseable {
    *
    * @throws ClaimRejectedException if the work must not run and there is no result to replay
    * @throws NotStoredException if the work ran, but its result could not be stored
+   * @throws IllegalArgumentException if the options have no {@link ClaimOptions#onLeaseOver}
    */
   public <T, E extends Throwable> Result<T> idempotent(
       ClaimOptions options, Codec<T> codec, Work<Claim, T, E> work) throws E {
     ClaimResult result = claim(options);
     if (!(result instanceof Claim claim)) {
-      return new Result<>(codec.decoder().apply(replayOf(result)), true);
+      return new Result<>(StoredValue.replay(codec, replayOf(result)), true);
     }
     try (claim) {
       claim.markRunning();
@@ -124,9 +131,11 @@ public final class Claimlock implements AutoCloseable {
    *
    * @throws LockHeldException if someone else holds the lock
    * @throws LeaseLostException if the lock was lost before the work ended
+   * @throws IllegalStateException inside a Spring transaction, which would commit after the release
    */
   public <T, E extends Throwable> T withLock(LockOptions options, Work<DistributedLock, T, E> work)
       throws E {
+    requireNoTransaction();
     try (DistributedLock lock = lock(options)) {
       lock.markRunning();
       lock.checkHeld();
@@ -145,6 +154,7 @@ public final class Claimlock implements AutoCloseable {
   /** Like {@link #withLock}, for the group that {@link #lockAll} acquires. */
   public <T, E extends Throwable> T withLocks(
       Collection<LockOptions> locks, Duration maxWait, LockGroup.GroupWork<T, E> work) throws E {
+    requireNoTransaction();
     try (LockGroup group = lockAll(locks, maxWait)) {
       group.markRunning();
       group.checkHeld();
@@ -214,13 +224,21 @@ public final class Claimlock implements AutoCloseable {
 
   /**
    * Reports all leases as lost, and gives {@linkplain Lease#markRunning running} work up to 2 s to
-   * finish; after that, its lease is left to expire. Releases the other locks, abandons the other
-   * claims with an unknown effect, makes a last try of what {@code callOnce} could not write, and
-   * disconnects. Takes at most the call timeout. Fixed locks are neither awaited nor released.
+   * finish. Every lease that is still held is left to expire, because work may be using it. Makes a
+   * last try of unstored results and of what {@code callOnce} could not write, and disconnects.
+   * Takes at most the call timeout.
    */
   @Override
   public void close() {
     session.close();
+  }
+
+  private static void requireNoTransaction() {
+    if (SpringTransaction.isOpen()) {
+      throw new IllegalStateException(
+          "the lock would be released before the open transaction commits; start the transaction"
+              + " inside the lock's work, as in client.withLock(options, lock -> service.update())");
+    }
   }
 
   private static StoredResponse replayOf(ClaimResult result) {

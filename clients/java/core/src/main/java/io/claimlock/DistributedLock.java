@@ -19,12 +19,17 @@ import java.util.UUID;
 
 /** A held lock. It is not reentrant, and any thread may close it. */
 public final class DistributedLock extends Lease implements Fenceable {
+  private static final Duration DEFAULT_DELAY = Duration.ofSeconds(5);
+
+  /** Longer, because the server may notice a broken connection before the holder does. */
+  private static final Duration END_ON_CLOSE_DELAY = Duration.ofSeconds(10);
+
   private final AcquireLockRequest request;
   private final String tenant;
   private final boolean isFixed;
 
-  /** Set for a fixed lock once the caller has it. Until then, a closing client releases it. */
-  private volatile boolean outlivesClient;
+  /** Set once the caller has the lock. Until then, a closing client releases it. */
+  private volatile boolean isDelivered;
 
   private volatile boolean isHandedOver;
 
@@ -45,13 +50,18 @@ public final class DistributedLock extends Lease implements Fenceable {
    * Acquires a lock, or throws.
    *
    * @param group null, or the context of a group's acquisition, which cancels the call. The group
-   *     must {@link #deliver} its fixed locks.
+   *     must {@link #deliver} its locks.
    */
   static DistributedLock acquire(
       Session session, LockOptions options, boolean failsOnOutage, Context group) {
     boolean isOwnToken = options.request.getLockToken().isEmpty();
     String token = isOwnToken ? UUID.randomUUID().toString() : options.request.getLockToken();
     var builder = options.request.toBuilder().setTenant(session.tenant).setLockToken(token);
+    if (!options.isFixed && !builder.hasLockDelay()) {
+      // The server may reduce this delay, so the lease's clock does not count on it.
+      builder.setDefaultLockDelay(
+          Durations.toProto(options.endOnClose ? END_ON_CLOSE_DELAY : DEFAULT_DELAY));
+    }
     var request = builder.setHolder(DefaultHolder.ifEmpty(builder.getHolder())).build();
     var call =
         session.rpc
@@ -88,7 +98,7 @@ public final class DistributedLock extends Lease implements Fenceable {
             acquired.getFencingToken(),
             acquired.getTenant(),
             options.isFixed);
-    lock.outlivesClient = options.isFixed && group == null;
+    lock.isDelivered = group == null;
     return session.hold(lock, rollback);
   }
 
@@ -101,7 +111,7 @@ public final class DistributedLock extends Lease implements Fenceable {
     var lock =
         new DistributedLock(
             session, request, renewer, renewed.getFencingToken(), request.getTenant(), true);
-    lock.outlivesClient = true;
+    lock.isDelivered = true;
     // No rollback: another worker may adopt the lock with the same ticket.
     session.hold(lock, () -> {}).checkHeld();
     return lock;
@@ -229,7 +239,7 @@ public final class DistributedLock extends Lease implements Fenceable {
    * @throws LeaseLostException if the lock was no longer held
    */
   public Duration release() {
-    if (outlivesClient) {
+    if (isFixed) {
       renewer.clock.stop();
       if (isHandedOver) {
         return Duration.ZERO;
@@ -267,22 +277,25 @@ public final class DistributedLock extends Lease implements Fenceable {
 
   @Override
   void start() {
-    if (outlivesClient) {
+    if (!isFixed) {
+      renewer.start();
+    } else if (isDelivered) {
       deliver();
-    } else if (isFixed) {
+    } else {
       // Its group is still being acquired.
       renewer.startUnary();
-    } else {
-      renewer.start();
     }
   }
 
   /**
-   * Leaves a fixed lock to the caller, who may never close it, so the session forgets it once it is
-   * lost.
+   * Leaves the lock to the caller. A fixed one may never be closed, so the session forgets it once
+   * it is lost.
    */
   void deliver() {
-    outlivesClient = true;
+    isDelivered = true;
+    if (!isFixed) {
+      return;
+    }
     renewer.clock.isExpiryPlanned = () -> !isRunning;
     whenLost()
         .thenRun(() -> {
@@ -296,7 +309,7 @@ public final class DistributedLock extends Lease implements Fenceable {
   @Override
   void signalClosing() {
     super.signalClosing();
-    if (outlivesClient && !isRunning) {
+    if (isFixed && isDelivered && !isRunning) {
       finish();
     } else if (isRunning) {
       // Detaches the lease from its stream, which would otherwise end an end-on-close lock.
@@ -306,7 +319,10 @@ public final class DistributedLock extends Lease implements Fenceable {
 
   @Override
   void shutDown() {
-    if (!isRunning) {
+    if (isDelivered) {
+      // Unlike finish, this leaves an end-on-close lock on its stream, to end with the connection.
+      session.leases.remove(this);
+    } else {
       releaseIfValid();
     }
   }
@@ -355,7 +371,7 @@ public final class DistributedLock extends Lease implements Fenceable {
             .setResource(lock.getResource())
             .setLockToken(lock.getLockToken());
     if (lease != null) {
-      request.setLease(Durations.toProto(lease));
+      request.setLease(Durations.toProto(lease)).setHasDefaultLockDelay(lock.hasDefaultLockDelay());
     }
     var method = CoordinationServiceGrpc.getRenewLockMethod();
     return session.rpc.new Call<>(method, wait -> request.build(), session.rpc.callTimeout);

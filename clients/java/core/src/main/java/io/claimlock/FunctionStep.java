@@ -32,6 +32,7 @@ final class FunctionStep<I, R> extends Step<R> {
       step.addProperty("function", resumable.name);
       step.addProperty("delay_ms", resumable.delay.toMillis());
       step.addProperty("give_up_ms", resumable.giveUpAfter.toMillis());
+      step.addProperty(Resumable.STRICT_BY_DEFAULT, true);
       if (span.traceparent() != null) {
         step.addProperty("traceparent", span.traceparent());
       }
@@ -55,9 +56,10 @@ final class FunctionStep<I, R> extends Step<R> {
     }
   }
 
+  /** The function has finished, so by default its result is treated like any other replay. */
   @Override
-  boolean isStrict() {
-    return resumable.isStrict;
+  StoredValue.Refuse refuses() {
+    return resumable.refuses(false);
   }
 
   private JsonObject run(JsonObject step, String input) throws Exception {

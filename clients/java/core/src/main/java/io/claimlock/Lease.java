@@ -53,7 +53,7 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
 
   /**
    * Declares that work runs under this lease until it is closed, so that {@link Claimlock#close}
-   * does not end it early. Call {@link #checkHeld} afterwards.
+   * waits briefly for that. Call {@link #checkHeld} afterwards.
    */
   public void markRunning() {
     isRunning = true;
@@ -77,7 +77,7 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
     renewer.clock.lose(session.closing);
   }
 
-  /** Ends the lease because the client is closing, unless its work is still running. */
+  /** The closing client's last chance to send a call. Work may still be using the lease. */
   abstract void shutDown();
 
   final LeaseLostException lose(LeaseLostException loss) {

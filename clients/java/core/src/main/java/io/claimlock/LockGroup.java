@@ -57,7 +57,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
       // The earlier locks have used part of their leases. The caller gets the whole of each.
       fixed.forEach(lock -> lock.renewer.stopRenewals());
       renewAll(fixed, null);
-      fixed.forEach(DistributedLock::deliver);
+      locks.forEach(DistributedLock::deliver);
       checkHeld();
     } catch (RuntimeException e) {
       // No work has run, so even a lost lock needs no lock delay.
@@ -79,7 +79,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
       LockOptions earlier = sorted.put(options.request.getResource(), options);
       if (earlier != null && !earlier.isEquivalent(options)) {
         throw new IllegalArgumentException(
-            "duplicate resource " + options.name + " has different options");
+            "duplicate resource " + ErrorText.escape(options.name) + " has different options");
       }
     }
     if (sorted.size() > MAX_LOCKS) {
@@ -166,7 +166,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
   private synchronized LeaseLostException propagateLoss() {
     for (int i = 0; loss == null && i < locks.size(); i++) {
       loss = locks.get(i).renewer.clock.loss();
-      // A closing client signals every lock itself, and still releases them.
+      // A closing client signals every lock itself, and work that stops still releases them.
       if (loss != null && !loss.equals(locks.get(i).session.closing)) {
         locks.forEach(lock -> lock.lose(loss));
       }

@@ -61,14 +61,18 @@ public final class LockOptions {
     return with(request.toBuilder().setHoldAtLeast(Durations.toProto(time)));
   }
 
-  /** Keeps the lock unavailable for this long if its lease ends without a release. */
+  /**
+   * Keeps the lock unavailable for this long if its lease ends without a release, so that its
+   * holder can stop. Default: 5 s, 10 s with {@link #endOnClose}, and none for a {@link
+   * #fixedLease}. A lock quorum reduces the default to fit its limit.
+   */
   public LockOptions lockDelay(Duration delay) {
     return with(request.toBuilder().setLockDelay(Durations.toProto(delay)));
   }
 
   /**
    * Ends the lease as soon as the connection breaks, as when this process is killed. The server may
-   * notice a break first, so also set a {@link #lockDelay} or check fencing tokens.
+   * notice a break first, which the {@link #lockDelay} allows for.
    */
   public LockOptions endOnClose() {
     return new LockOptions(name, request.toBuilder(), true, isFixed);

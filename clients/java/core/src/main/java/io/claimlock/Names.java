@@ -3,10 +3,22 @@ package io.claimlock;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.common.hash.Hashing;
+import java.util.regex.Pattern;
 
-/** For adapters that derive a key or a lock name from the application's text. */
+/** For adapters that derive a key, scope or lock name from the application's text. */
 public final class Names {
+  private static final Pattern PLACEHOLDER =
+      Pattern.compile(
+          "^(None|null|undefined|NaN|<nil>|[Aa]nonymousUser|Optional\\.empty)$"
+              + "|\\[object [^\\[\\]]+]|<[^<]* at 0x\\p{XDigit}+>"
+              + "|^(?:[a-z]\\w*+\\.){2,}+[A-Z][\\w$]*+@[0-9a-f]{1,8}$");
+
   private Names() {}
+
+  /** Whether this is a missing user or a whole user object as a string, in any language. */
+  public static boolean isPlaceholder(String scope) {
+    return PLACEHOLDER.matcher(scope).find();
+  }
 
   /** Replaces text that is not printable ASCII with {@code utf8-sha256:} and its hex digest. */
   public static String toAscii(String text) {

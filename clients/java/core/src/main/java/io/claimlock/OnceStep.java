@@ -36,8 +36,12 @@ final class OnceStep<T, X extends Exception> extends Step<T> {
       sql.executor().flush();
       Stored stored = encode(name, codec, value);
       // Without the check here, only a replay would fail.
-      T result = isStrict() ? decode(stored) : codec.decoder().apply(stored);
+      T result =
+          refuses() == StoredValue.Refuse.CHANGES ? decode(stored) : codec.decoder().apply(stored);
       sql.call("claimlock_finish", arguments, stored.json(), stored.types());
+      if (sql.executor() instanceof BoundExecutor<X> transaction) {
+        context.requireCommit(this, transaction);
+      }
       return result;
     } catch (Throwable e) {
       span.error = e;

@@ -123,6 +123,7 @@ public final class Rehearsal<R> {
 
     MemoryRun(JsonObject function) {
       super(function, null);
+      function.addProperty(Resumable.STRICT_BY_DEFAULT, true);
     }
 
     /** Returns false after a crash. */

@@ -48,13 +48,18 @@ public final class Resumable<I, R> {
     }
   }
 
+  /** A member of a function's stored arguments. Those that 0.7.0 began do not have it. */
+  static final String STRICT_BY_DEFAULT = "is_strict_by_default";
+
   final String name;
   final StepCodec<I> inputCodec;
   final StepCodec<R> resultCodec;
   final Body<I, R> body;
   final Duration delay;
   final Duration giveUpAfter;
-  final boolean isStrict;
+
+  /** Null unless the application has chosen. */
+  private final Boolean isStrict;
 
   private Resumable(
       String name,
@@ -63,7 +68,7 @@ public final class Resumable<I, R> {
       Body<I, R> body,
       Duration delay,
       Duration giveUpAfter,
-      boolean isStrict) {
+      Boolean isStrict) {
     checkArgument(!name.isEmpty(), "a resumable function requires a name");
     checkArgument(delay.toMillis() > 0, "delay must be at least 1 ms, got %s", delay);
     checkArgument(
@@ -81,7 +86,7 @@ public final class Resumable<I, R> {
   public static <I, R> Resumable<I, R> of(
       String name, StepCodec<I> input, StepCodec<R> result, Body<I, R> body) {
     return new Resumable<>(
-        name, input, result, body, Duration.ofMinutes(1), Duration.ofDays(3), false);
+        name, input, result, body, Duration.ofMinutes(1), Duration.ofDays(3), null);
   }
 
   /** How long after the latest step a resumer may run it. Doubles with each try. Default: 1 min. */
@@ -94,13 +99,26 @@ public final class Resumable<I, R> {
     return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter, isStrict);
   }
 
-  /**
-   * Fails a run before its next step if decoding the input or a result would lose or change a
-   * stored member, as after a field is renamed. The function then stays unfinished. By default,
-   * that only logs a warning.
-   */
+  /** The same as {@code strict(true)}. */
   public Resumable<I, R> strict() {
-    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter, true);
+    return strict(true);
+  }
+
+  /**
+   * Whether a run fails before its next step if decoding the input or a result would lose or change
+   * a stored member, as after a field is renamed. The function then stays unfinished. If false,
+   * that only logs a warning. By default, functions are strict, but a resumer refuses only a rename
+   * in those that 0.7.0 began.
+   */
+  public Resumable<I, R> strict(boolean isStrict) {
+    return new Resumable<>(name, inputCodec, resultCodec, body, delay, giveUpAfter, isStrict);
+  }
+
+  StoredValue.Refuse refuses(boolean isStrictByDefault) {
+    if (isStrict == null) {
+      return isStrictByDefault ? StoredValue.Refuse.CHANGES : StoredValue.Refuse.RENAMES;
+    }
+    return isStrict ? StoredValue.Refuse.CHANGES : StoredValue.Refuse.NOTHING;
   }
 
   /** Runs the function through a JDBC pool. See the full form. */

@@ -30,6 +30,7 @@ import io.grpc.protobuf.StatusProto;
 import io.grpc.stub.ClientCalls;
 import io.grpc.stub.MetadataUtils;
 import java.time.Duration;
+import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -59,6 +60,7 @@ final class Rpc {
   final ScheduledExecutorService timer;
   private final BearerToken token;
   private final Limiter limiter;
+  private final List<String> ignoredVariables;
 
   /** The calls in progress, except renewals. */
   private final AtomicInteger otherCalls = new AtomicInteger();
@@ -68,6 +70,7 @@ final class Rpc {
   Rpc(Settings settings) {
     callTimeout = settings.callTimeout.toNanos();
     token = new BearerToken(settings);
+    ignoredVariables = settings.ignoredVariables();
     limiter = settings.loadShedding ? new Limiter() : null;
     channels = new Channels(settings);
     // Last, so that invalid settings leave no thread behind.
@@ -100,6 +103,22 @@ final class Rpc {
     }
     return ClientInterceptors.intercept(
         channel, MetadataUtils.newAttachHeadersInterceptor(metadata));
+  }
+
+  /** Names the ignored variables that could explain a failure to connect or authenticate. */
+  private CallException toFailure(StatusRuntimeException e, boolean isPastDeadline) {
+    var status = e.getStatus();
+    var failure = CallException.from(status, e.getTrailers(), isPastDeadline);
+    boolean isConnectionError =
+        failure.reason().isEmpty() && (failure.isOutage() || failure.getCause() != null);
+    if (ignoredVariables.isEmpty()
+        || !(isConnectionError || failure.kind() == Kind.UNAUTHENTICATED)) {
+      return failure;
+    }
+    String description =
+        "%s (this client ignores %s; Settings.fromEnvironment() reads the environment)"
+            .formatted(status.getDescription(), String.join(" and ", ignoredVariables));
+    return CallException.from(status.withDescription(description), e.getTrailers(), isPastDeadline);
   }
 
   /** Makes the next call use a new connection if this failure calls for one. */
@@ -228,9 +247,13 @@ final class Rpc {
         } catch (StatusRuntimeException e) {
           if (isCancelled()) {
             mayHaveEffect = true;
+            if (isRenewal && cancellation != null && cancellation.isCancelled()) {
+              // The lease ended first. With short leases, no attempt would ever time out.
+              source.reportFailure(channel);
+            }
             throw interrupted();
           }
-          latest = CallException.from(e.getStatus(), e.getTrailers(), now() >= deadline);
+          latest = toFailure(e, now() >= deadline);
           wasReached |= latest.kind() == Kind.UNAVAILABLE && isResponse(e);
         } finally {
           if (waitLeft > 0) {

@@ -27,7 +27,7 @@ non-sealed class Run implements Steps, StepContext {
   private boolean isStepRunning;
   private boolean hasResult;
   private volatile boolean hasEnded;
-  private volatile boolean isStrict;
+  private volatile StoredValue.Refuse refuses;
 
   Run(JsonObject function, StepContext claim) {
     this.function = function;
@@ -55,9 +55,9 @@ non-sealed class Run implements Steps, StepContext {
 
   final <I, R> R call(Resumable<I, R> resumable, String input) throws Exception {
     try {
-      isStrict = resumable.isStrict;
+      refuses = resumable.refuses(function.has(Resumable.STRICT_BY_DEFAULT));
       String subject = "input of \"" + resumable.name + "\"";
-      I value = StoredValue.decode(subject, resumable.inputCodec, new Stored(input, ""), isStrict);
+      I value = StoredValue.decode(subject, resumable.inputCodec, new Stored(input, ""), refuses);
       R result = resumable.body.run(this, value);
       checkReturn();
       return result;
@@ -96,8 +96,8 @@ non-sealed class Run implements Steps, StepContext {
   }
 
   @Override
-  public boolean isStrict() {
-    return isStrict;
+  public StoredValue.Refuse refuses() {
+    return refuses;
   }
 
   private synchronized JsonObject arguments() {

@@ -48,6 +48,7 @@ final class Session {
       new LeaseLostException(LeaseLostException.Reason.RELEASED, "the term has ended");
 
   final String tenant;
+  final boolean hasTenant;
   final Rpc rpc;
   final KeepAlive keepAlive;
   final Set<Lease> leases = ConcurrentHashMap.newKeySet();
@@ -65,7 +66,9 @@ final class Session {
   private volatile boolean isClosing;
 
   Session(Settings settings) {
-    tenant = settings.tenant;
+    settings.validate();
+    hasTenant = settings.tenant != null;
+    tenant = hasTenant ? settings.tenant : "";
     rpc = new Rpc(settings);
     expiryTimer = rpc.timer;
     lateWrites = new LateWrites(expiryTimer, this::inBackground, this::isClosing);

@@ -115,7 +115,7 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
       }
       case "CL012" ->
           throw new LeaseLostException(LeaseLostException.Reason.TAKEN_OVER, e.getMessage());
-      case "CL011", "CL013" -> throw new IllegalStateException(e.getMessage(), e);
+      case "CL011", "CL013" -> throw new IllegalStateException(ErrorText.escape(e.getMessage()), e);
       case "25P01" -> throw new IllegalStateException("fence needs an open transaction", e);
       case "42883", "42P01" ->
           throw new IllegalStateException(
@@ -127,7 +127,7 @@ record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
 
   private static void log(Level level, String message) {
     if (!message.isEmpty()) {
-      Session.LOG.log(level, message);
+      Session.LOG.log(level, ErrorText.escape(message));
     }
   }
 }

@@ -49,11 +49,11 @@ abstract class Step<T> {
   }
 
   final T decode(Stored stored) {
-    return StoredValue.decode("result of \"" + name + "\"", codec, stored, isStrict());
+    return StoredValue.decode("result of \"" + name + "\"", codec, stored, refuses());
   }
 
-  boolean isStrict() {
-    return context.isStrict();
+  StoredValue.Refuse refuses() {
+    return context.refuses();
   }
 
   /** Encodes the result of a step, and checks that it can be decoded, which every replay needs. */

@@ -23,8 +23,8 @@ interface StepContext {
   LateWrites lateWrites();
 
   /** See {@link Resumable#strict}. */
-  default boolean isStrict() {
-    return false;
+  default StoredValue.Refuse refuses() {
+    return StoredValue.Refuse.RENAMES;
   }
 
   // Only a claim needs the rest, because it treats a whole run as one step.
@@ -32,6 +32,9 @@ interface StepContext {
   default void markEffect() {}
 
   default void resolve(Step<?> step) {}
+
+  /** Reports a step that has written in a transaction, which must end before the claim does. */
+  default void requireCommit(Step<?> step, BoundExecutor<?> transaction) {}
 
   /** Does nothing if the step was resolved first. */
   default void fail(Step<?> step, Throwable cause) {}

@@ -52,8 +52,8 @@ public sealed interface Steps permits Claim, Run {
 
   /**
    * Commits the work's writes at most once for this key and name, and returns the same result to
-   * every attempt. The work must write only in this transaction. Commit it before the claim is
-   * completed, or roll it back if this throws.
+   * every attempt. The work must write only in this transaction. Roll it back if this throws.
+   * Otherwise commit it before the claim is completed, which fails while it is open.
    *
    * @param idleTimeout as in {@link Fenceable#fence(SqlExecutor, Duration)}
    * @throws ClaimRejectedException if another attempt is in this step, or had a different request

@@ -1,15 +1,20 @@
 package io.claimlock;
 
+import static com.google.protobuf.ByteString.copyFromUtf8;
+
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
+import com.google.protobuf.ByteString;
 import io.claimlock.StepCodec.Stored;
+import io.claimlock.v1.StoredResponse;
 import java.lang.System.Logger.Level;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.function.Supplier;
 
 /**
  * Detects stored JSON that decodes to another value than was stored, by encoding that value again.
@@ -21,40 +26,81 @@ final class StoredValue<T> {
   /** Other values that an encoder might leave out. */
   private static final Set<String> DEFAULTS = Set.of("false", "0", "\"\"");
 
+  /** Which differences are errors. The others are logged. */
+  enum Refuse {
+    CHANGES,
+    /** A stored member is dropped, and the same object lacks a declared one. */
+    RENAMES,
+    NOTHING
+  }
+
   private final StepCodec<T> codec;
   private final JsonElement stored;
   private final JsonElement kept;
+  private final boolean onlyRenames;
 
-  private StoredValue(StepCodec<T> codec, String stored, String kept) {
+  private StoredValue(StepCodec<T> codec, String stored, String kept, boolean onlyRenames) {
     this.codec = codec;
     this.stored = JsonParser.parseString(stored);
     this.kept = JsonParser.parseString(kept);
+    this.onlyRenames = onlyRenames;
   }
 
-  /** If decoding loses or changes a member, this throws in strict mode, and otherwise warns. */
-  static <T> T decode(String subject, StepCodec<T> codec, Stored stored, boolean isStrict) {
+  static <T> T decode(String subject, StepCodec<T> codec, Stored stored, Refuse refuse) {
     T value = codec.decoder().apply(stored);
-    String path = changedMember(codec, stored.json(), value);
-    if (path != null) {
-      String message =
-          "the stored %s has the member %s, which decoding loses or changes"
-              .formatted(subject, path);
-      if (isStrict) {
-        throw new IllegalStateException(
-            message + ": the code must read every member that it or an older version stores");
-      }
-      Session.LOG.log(Level.WARNING, message + "; a strict Resumable refuses this");
+    String path = changedMember(codec, stored.json(), () -> value, false);
+    if (path == null) {
+      return value;
+    }
+    String message =
+        ErrorText.escape(
+            "the stored %s has the member %s, which decoding loses or changes"
+                .formatted(subject, path));
+    if (refuse == Refuse.CHANGES) {
+      throw new IllegalStateException(
+          message + ": read every stored member, or allow the loss with Resumable.strict(false)");
+    } else if (refuse == Refuse.RENAMES) {
+      refuseRename(subject, changedMember(codec, stored.json(), () -> value, true));
+    }
+    Session.LOG.log(Level.WARNING, message);
+    return value;
+  }
+
+  /** Decodes a key's result, and refuses JSON with a renamed member. */
+  static <T> T replay(Codec<T> codec, StoredResponse response) {
+    T value = codec.decoder().apply(response);
+    ByteString body = response.getBody();
+    if (!body.isEmpty() && (body.byteAt(0) == '{' || body.byteAt(0) == '[')) {
+      StepCodec<T> json =
+          StepCodec.json(
+              result -> codec.encoder().apply(result).getBody().toStringUtf8(),
+              text ->
+                  codec.decoder().apply(response.toBuilder().setBody(copyFromUtf8(text)).build()));
+      // A second copy, because encoding consumes a stream.
+      Supplier<T> copy = () -> codec.decoder().apply(response);
+      refuseRename("result", changedMember(json, body.toStringUtf8(), copy, true));
     }
     return value;
   }
 
-  private static <T> String changedMember(StepCodec<T> codec, String json, T value) {
+  private static void refuseRename(String subject, String path) {
+    if (path != null) {
+      throw new IllegalStateException(
+          ErrorText.escape(
+              "the stored %s has the member %s, which its type lacks, and lacks a member of that type"
+                      .formatted(subject, path)
+                  + ": if it was renamed, also read the old name, as with @JsonAlias"));
+    }
+  }
+
+  private static <T> String changedMember(
+      StepCodec<T> codec, String json, Supplier<T> value, boolean onlyRenames) {
     try {
-      String again = codec.encoder().apply(value).json();
+      String again = codec.encoder().apply(value.get()).json();
       if (again.equals(json)) {
         return null;
       }
-      var comparison = new StoredValue<>(codec, json, again);
+      var comparison = new StoredValue<>(codec, json, again, onlyRenames);
       return comparison.changed(comparison.stored, comparison.kept, "$");
     } catch (RuntimeException e) {
       // A codec need not be able to encode everything that it decodes.
@@ -76,10 +122,11 @@ final class StoredValue<T> {
         (isNumber(before) && isNumber(after))
             ? before.getAsBigDecimal().compareTo(after.getAsBigDecimal()) == 0
             : before.equals(after) || (isIn(EMPTY, before) && isIn(EMPTY, after));
-    return isSame ? null : path;
+    return isSame || onlyRenames ? null : path;
   }
 
   private String changedIn(JsonObject before, JsonObject after, String parent) {
+    boolean mayDrop = onlyRenames && before.keySet().containsAll(after.keySet());
     for (String name : List.copyOf(before.keySet())) {
       JsonElement member = before.get(name);
       String path = parent + "." + name;
@@ -88,7 +135,10 @@ final class StoredValue<T> {
         if (found != null) {
           return found;
         }
-      } else if (!isIn(EMPTY, member) && !isIn(DEFAULTS, member) && !isRead(before, name)) {
+      } else if (!mayDrop
+          && !isIn(EMPTY, member)
+          && !isIn(DEFAULTS, member)
+          && !isRead(before, name)) {
         return path;
       }
     }

@@ -68,7 +68,7 @@ public final class TestServer implements AutoCloseable {
   }
 
   public Settings settings() {
-    return new Settings().endpoint(endpoint());
+    return new Settings().endpoint(endpoint()).tenant("");
   }
 
   /** Returns the server's log, across restarts. */

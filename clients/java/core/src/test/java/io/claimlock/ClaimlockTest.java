@@ -74,6 +74,10 @@ class ClaimlockTest {
     server.close();
   }
 
+  private static ClaimOptions takeOver(String key) {
+    return ClaimOptions.key(key).onLeaseOver(OnLeaseOver.TAKE_OVER);
+  }
+
   private static String replayOf(Claimlock client, ClaimOptions key) {
     return client.idempotent(key, Codec.TEXT, claim -> "ran again").value();
   }
@@ -94,7 +98,7 @@ class ClaimlockTest {
         new Claimlock(server.settings().customizeChannel(c -> c.intercept(recorder)))) {
       recorded.ping(Duration.ofSeconds(30));
       methods.clear();
-      recorded.idempotent(ClaimOptions.key("short"), Codec.TEXT, claim -> "done");
+      recorded.idempotent(takeOver("short"), Codec.TEXT, claim -> "done");
       recorded.withLock(LockOptions.resource("short"), lock -> null);
     }
     assertThat(methods).containsExactly("Claim", "Complete", "AcquireLock", "ReleaseLock");
@@ -117,7 +121,7 @@ class ClaimlockTest {
     var threads = Executors.newCachedThreadPool();
     try (var busy = new Claimlock(settings)) {
       var lease = Duration.ofMinutes(5);
-      var key = ClaimOptions.key("crowded").lease(lease).maxWait(Duration.ofSeconds(50));
+      var key = takeOver("crowded").lease(lease).maxWait(Duration.ofSeconds(50));
       var lock = busy.lock(LockOptions.resource("crowded").lease(lease));
       List<Future<String>> waiters = new ArrayList<>();
       busy.idempotent(
@@ -173,7 +177,7 @@ class ClaimlockTest {
 
   @Test
   void anInterruptDoesNotDiscardTheResult() {
-    var key = ClaimOptions.key("interrupted");
+    var key = takeOver("interrupted");
     client.idempotent(
         key,
         Codec.TEXT,
@@ -187,7 +191,7 @@ class ClaimlockTest {
 
   @Test
   void aCancelledGrpcContextDoesNotDiscardTheResult() throws Exception {
-    var key = ClaimOptions.key("context");
+    var key = takeOver("context");
     try (var context = Context.current().withCancellation()) {
       context.call(() -> client.idempotent(key, Codec.TEXT, claim -> "" + context.cancel(null)));
     }
@@ -196,7 +200,7 @@ class ClaimlockTest {
 
   @Test
   void aResultThatCannotBeEncodedStillCompletesTheKey() {
-    var key = ClaimOptions.key("unencodable");
+    var key = takeOver("unencodable");
     assertThatThrownBy(() -> client.idempotent(key, Codec.TEXT, claim -> null))
         .isInstanceOf(NotStoredException.class);
     assertThat(client.claim(key)).isEqualTo(new ClaimResult.Replay(Optional.empty()));
@@ -216,7 +220,7 @@ class ClaimlockTest {
     var address = new InetSocketAddress(InetAddress.getLoopbackAddress(), 0);
     var stub = NettyServerBuilder.forAddress(address).addService(faulty).build().start();
     try (var own = new Claimlock(new Settings().endpoint("http://127.0.0.1:" + stub.getPort()))) {
-      var claim = (Claim) own.claim(ClaimOptions.key("no identity"));
+      var claim = (Claim) own.claim(takeOver("no identity"));
       assertThatThrownBy(() -> claim.reference("a")).hasMessageContaining("no identity");
       assertThatThrownBy(() -> claim.once((sql, values) -> null, "a", StepCodec.LONG, () -> 1L))
           .hasMessageContaining("no identity");
@@ -232,7 +236,7 @@ class ClaimlockTest {
 
   @Test
   void noEffectKeepsACheckpoint() {
-    var key = ClaimOptions.key("checkpoint");
+    var key = takeOver("checkpoint");
     try (var claim = (Claim) client.claim(key)) {
       claim.saveCheckpoint(new byte[] {7});
       claim.fail(new NoEffectException("declined"));
@@ -284,14 +288,13 @@ class ClaimlockTest {
     var lock = closing.lock(LockOptions.resource("closing"));
     closing.close();
     assertThat(lock.whenLost()).succeedsWithin(10, SECONDS);
-    assertThatThrownBy(() -> closing.claim(ClaimOptions.key("closed")))
-        .hasMessageContaining("closed");
+    assertThatThrownBy(() -> closing.claim(takeOver("closed"))).hasMessageContaining("closed");
   }
 
   @ParameterizedTest
   @ValueSource(booleans = {true, false})
   void closeEndsOnlyStoppedWork(boolean stops) {
-    var key = ClaimOptions.key("stops-" + stops);
+    var key = takeOver("stops-" + stops);
     var job = LockOptions.resource("stops-" + stops).endOnClose();
     var closing = new Claimlock(server.settings());
     var started = new CompletableFuture<Void>();
@@ -309,6 +312,36 @@ class ClaimlockTest {
     assertThat(client.tryLock(job).isPresent()).isEqualTo(stops);
     assertThat(client.claim(key))
         .isInstanceOf(stops ? ClaimResult.Replay.class : ClaimResult.InFlight.class);
+  }
+
+  @Test
+  void anOpenEndOnCloseLockEndsWithTheConnection() throws InterruptedException {
+    var job = LockOptions.resource("open").lease(Duration.ofMinutes(10)).lockDelay(Duration.ZERO);
+    try (var closing = new Claimlock(server.settings())) {
+      var lock = closing.lock(job.endOnClose());
+      long granted = lock.renewer.clock.validUntil();
+      while (lock.renewer.clock.validUntil() == granted) {
+        Thread.sleep(10);
+      }
+      lock.renew();
+    }
+    client.lock(job.maxWait(BACKGROUND_WAIT)).close();
+  }
+
+  @Test
+  void aRenewalThatOutlastsItsLeaseReplacesTheConnection() throws IOException {
+    try (var own = new Claimlock(server.settings())) {
+      own.ping(BACKGROUND_WAIT);
+      var lock = own.lock(LockOptions.resource("stranded").fixedLease(Duration.ofSeconds(2)));
+      var channel = lock.session.rpc.channels.get();
+      server.signal("STOP");
+      try {
+        assertThatThrownBy(lock::renew).isInstanceOf(LeaseLostException.class);
+        assertThat(lock.session.rpc.channels.get()).isNotSameAs(channel);
+      } finally {
+        server.signal("CONT");
+      }
+    }
   }
 
   @Test
@@ -336,7 +369,9 @@ class ClaimlockTest {
   @Test
   void aLossNeitherSetsNorClearsTheCallersInterrupt() {
     var errors = new CopyOnWriteArrayList<Throwable>();
-    var options = LeadOptions.of(LockOptions.resource("lead").lease(Duration.ofSeconds(2)));
+    var options =
+        LeadOptions.of(
+            LockOptions.resource("lead").lease(Duration.ofSeconds(2)).lockDelay(Duration.ZERO));
     var caller = Thread.currentThread();
     Work<DistributedLock, String, RuntimeException> work =
         term -> {
@@ -373,8 +408,8 @@ class ClaimlockTest {
   @Test
   void anInterruptedThreadEndsLeases() {
     var closing = new Claimlock(server.settings());
-    var claim = (Claim) closing.claim(ClaimOptions.key("abandoned"));
-    var jobs = Stream.of("release", "close", "shutdown").map(LockOptions::resource).toList();
+    var claim = (Claim) closing.claim(takeOver("abandoned"));
+    var jobs = Stream.of("release", "close").map(LockOptions::resource).toList();
     var locks = jobs.stream().map(closing::lock).toList();
     Thread.currentThread().interrupt();
     claim.abandon(Claim.Effect.NONE, "interrupted");
@@ -418,7 +453,7 @@ class ClaimlockTest {
 
   @Test
   void aResultIsStoredAfterAnOutage(@TempDir Path directory) throws IOException {
-    var key = ClaimOptions.key("outage").lease(Duration.ofMinutes(1));
+    var key = takeOver("outage").lease(Duration.ofMinutes(1));
     try (var own = new TestServer(directory);
         var impatient = new Claimlock(own.settings().callTimeout(Duration.ofSeconds(2)));
         var other = new Claimlock(own.settings())) {

@@ -2,12 +2,15 @@ package io.claimlock;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatIllegalArgumentException;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.google.common.base.Splitter;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Duration;
 import java.util.HexFormat;
+import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -28,11 +31,13 @@ class SettingsTest {
       strings = {
         "http://localhost",
         "http://[::1]:7420",
+        "http://0.0.0.0",
+        "https://a.invalid",
         "https://localhost:7420/",
         "http://127.0.0.1:1, http://127.0.0.1:2,"
       })
   void acceptsEndpoints(String endpoint) {
-    new Claimlock(new Settings().endpoint(endpoint)).close();
+    new Claimlock(new Settings().endpoint(endpoint).credential("a")).close();
   }
 
   @ParameterizedTest
@@ -51,6 +56,11 @@ class SettingsTest {
           ENDPOINT=https://localhost CA_FILE=missing          | invalid TLS files
           ENDPOINT=https://localhost CA_FILE=pom.xml          | invalid TLS files
           ENDPOINT=https://localhost CLIENT_CERT_FILE=pom.xml | both
+          ENDPOINT=http://a.invalid CREDENTIAL=a              | CLAIMLOCK_INSECURE
+          ENDPOINT=http://a.invalid CREDENTIAL_FILE=pom.xml   | CLAIMLOCK_INSECURE
+          ENDPOINT=http://a.invalid CA_FILE=a INSECURE=false  | CLAIMLOCK_INSECURE
+          ENDPOINT=http://[::1],http://a.invalid CA_FILE=a    | http://a.invalid is not encrypted
+          ENDPOINT=http://a.invalid CLIENT_KEY_FILE=a         | CLAIMLOCK_INSECURE
           """)
   void rejectsInvalidVariables(String variables, String message) {
     String prefixed = "CLAIMLOCK_" + variables.replace(" ", " CLAIMLOCK_");
@@ -58,6 +68,47 @@ class SettingsTest {
     assertThatIllegalArgumentException()
         .isThrownBy(() -> new Claimlock(Settings.from(environment)))
         .withMessageContaining(message);
+  }
+
+  private static Settings under(String variable, String value) {
+    var settings = new Settings();
+    settings.variables = Map.of(variable, value);
+    return settings;
+  }
+
+  @Test
+  void insecureAllowsPlaintext() {
+    for (var settings :
+        List.of(new Settings().insecure(true), under("CLAIMLOCK_INSECURE", "true"))) {
+      new Claimlock(settings.endpoint("http://a.invalid").credential("a")).close();
+    }
+  }
+
+  @Test
+  void anIgnoredTenantIsRefused() {
+    assertThatIllegalArgumentException()
+        .isThrownBy(() -> new Claimlock(under("CLAIMLOCK_TENANT", "acme")))
+        .withMessageContaining(".tenant(\"\")");
+    new Claimlock(under("CLAIMLOCK_TENANT", "acme").tenant("")).close();
+    new Claimlock(under("CLAIMLOCK_TENANT", "")).close();
+  }
+
+  @Test
+  void aConnectionErrorNamesAnIgnoredVariable(@TempDir Path directory) throws IOException {
+    var server = new TestServer(directory);
+    server.close();
+    var settings = under("CLAIMLOCK_CREDENTIAL", "s3cret").endpoint(server.endpoint());
+    try (var client = new Claimlock(settings)) {
+      assertThatThrownBy(() -> client.ping(Duration.ofSeconds(1)))
+          .hasMessageContaining("ignores CLAIMLOCK_CREDENTIAL;")
+          .hasMessageNotContaining("s3cret");
+    }
+  }
+
+  @Test
+  void errorsEscapeControlCharacters() {
+    var loss = new LeaseLostException(LeaseLostException.Reason.FORCED, "é\n\033\u0085\u2028");
+    assertThat(loss).hasMessageEndingWith("é\\u000a\\u001b\\u0085\\u2028");
   }
 
   @Test

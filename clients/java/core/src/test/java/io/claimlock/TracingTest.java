@@ -39,7 +39,7 @@ import org.junit.jupiter.params.provider.MethodSource;
 class TracingTest implements SpanProcessor {
   private static final LockOptions LOCK = LockOptions.resource("a");
   private static final LockOptions FIXED = LOCK.fixedLease(Duration.ofSeconds(1));
-  private static final ClaimOptions KEY = ClaimOptions.key("a");
+  private static final ClaimOptions KEY = ClaimOptions.key("a").onLeaseOver(OnLeaseOver.TAKE_OVER);
 
   private final List<ReadableSpan> spans = new CopyOnWriteArrayList<>();
   private final CompletableFuture<Void> requestEnded = new CompletableFuture<>();

@@ -47,7 +47,7 @@ record Command(JsonObject json) {
     for (String name : json.keySet()) {
       options =
           switch (name) {
-            case "scope" -> options.scope(text(name));
+            case "scope" -> options.scope(has(name) ? text(name) : null);
             case "operation" -> options.operation(text(name));
             case "json" -> options.json(text(name));
             case "body" -> options.body(bytes(name));
@@ -57,7 +57,8 @@ record Command(JsonObject json) {
             case "leaseMs" -> options.lease(duration(name));
             case "retentionMs" -> options.retention(duration(name));
             case "waitMs" -> options.maxWait(duration(name));
-            case "onLeaseOver" -> options.onLeaseOver(OnLeaseOver.valueOf(text(name)));
+            case "onLeaseOver" ->
+                has(name) ? options.onLeaseOver(OnLeaseOver.valueOf(text(name))) : options;
             default -> options;
           };
     }

@@ -49,7 +49,7 @@ public final class Driver {
 
   private final Gson gson = new Gson().newBuilder().serializeNulls().create();
   private final PrintStream out = new PrintStream(System.out, true, UTF_8);
-  private final Claimlock client = new Claimlock();
+  private final Claimlock client = connect();
   private final Map<Long, Thread> commands = new ConcurrentHashMap<>();
   private final Map<String, Lease> leases = new ConcurrentHashMap<>();
   private final Map<String, BlockingQueue<Command>> endings = new ConcurrentHashMap<>();
@@ -64,6 +64,16 @@ public final class Driver {
       driver.start(JsonParser.parseString(line).getAsJsonObject());
     }
     driver.close();
+  }
+
+  private static Claimlock connect() {
+    try {
+      return new Claimlock();
+    } catch (IllegalArgumentException e) {
+      System.err.println(e.getMessage());
+      System.exit(2);
+      throw e;
+    }
   }
 
   private void close() {

@@ -17,10 +17,13 @@ import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.boot.web.servlet.ServletContextInitializer;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.web.servlet.HandlerInterceptor;
+import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
+import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 
 /** The order service of the http suite. */
 @SpringBootApplication(proxyBeanMethods = false)
-public class Orders {
+public class Orders implements WebMvcConfigurer, HandlerInterceptor {
   public static void main(String[] args) {
     var context = start(System.getenv().getOrDefault("PORT", "0"));
     System.out.println("listening on " + urlOf(context));
@@ -57,6 +60,22 @@ public class Orders {
     return registration;
   }
 
+  @Override
+  public void addInterceptors(InterceptorRegistry registry) {
+    registry.addInterceptor(this);
+  }
+
+  /** The rate limiter. */
+  @Override
+  public boolean preHandle(
+      HttpServletRequest request, HttpServletResponse response, Object handler) {
+    int status = request.getIntHeader("X-Limit");
+    if (status > 0) {
+      response.setStatus(status);
+    }
+    return status < 0;
+  }
+
   /** One filter per set of options, in this order. */
   @Bean
   ServletContextInitializer idempotency(Claimlock client, OrderController orders) {
@@ -70,6 +89,7 @@ public class Orders {
                 "/orders/private",
                 "/orders/nested",
                 "/orders/patch",
+                "/orders/any",
                 "/orders/timed",
                 "/orders/cors",
                 "/orders/{n:\\d+}"),

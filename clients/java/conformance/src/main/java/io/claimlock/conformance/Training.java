@@ -22,7 +22,8 @@ public final class Training extends CoordinationServiceGrpc.CoordinationServiceI
     Server server =
         NettyServerBuilder.forAddress(address).addService(new Training()).build().start();
     String endpoint = "--claimlock.endpoint=http://localhost:" + server.getPort();
-    try (var orders = Orders.start("0", endpoint, "--claimlock.call-timeout=2m")) {
+    try (var orders =
+        Orders.start("0", endpoint, "--claimlock.tenant=", "--claimlock.call-timeout=2m")) {
       var url = URI.create(Orders.urlOf(orders) + "/orders").toURL();
       var connection = (HttpURLConnection) url.openConnection();
       connection.setRequestMethod("POST");

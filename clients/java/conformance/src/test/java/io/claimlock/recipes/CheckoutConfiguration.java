@@ -31,26 +31,24 @@ class CheckoutConfiguration {
       Provider provider,
       Orders orders) {
     return Resumable.of(
-            "checkout",
-            StepJson.of(Cart.class),
-            StepCodec.LONG,
-            (steps, cart) -> {
-              Charge charge =
-                  steps.callOnceOn(
-                      calls,
-                      "charge",
-                      StepJson.of(Charge.class),
-                      provider.run(cart),
-                      provider.recover(cart));
-              if (!charge.paid())
-                return null; // A decline is a result. An exception means "try again".
-              return transactions.execute(tx ->
-                  steps.once(
-                      new JpaTransaction(entities),
-                      "order",
-                      StepCodec.LONG,
-                      () -> orders.save(new Order(cart, charge.id())).getId()));
-            })
-        .strict();
+        "checkout",
+        StepJson.of(Cart.class),
+        StepCodec.LONG,
+        (steps, cart) -> {
+          Charge charge =
+              steps.callOnceOn(
+                  calls,
+                  "charge",
+                  StepJson.of(Charge.class),
+                  provider.run(cart),
+                  provider.recover(cart));
+          if (!charge.paid()) return null; // A decline is a result. An exception means "try again".
+          return transactions.execute(tx ->
+              steps.once(
+                  new JpaTransaction(entities),
+                  "order",
+                  StepCodec.LONG,
+                  () -> orders.save(new Order(cart, charge.id())).getId()));
+        });
   }
 }

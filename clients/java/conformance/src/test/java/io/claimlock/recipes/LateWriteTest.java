@@ -14,7 +14,6 @@ import io.claimlock.CallException;
 import io.claimlock.CallPendingException;
 import io.claimlock.CallPool;
 import io.claimlock.Claim;
-import io.claimlock.ClaimOptions;
 import io.claimlock.Claimlock;
 import io.claimlock.NoEffectException;
 import io.claimlock.PoolExecutor;
@@ -52,7 +51,7 @@ class LateWriteTest {
   private final String key = UUID.randomUUID().toString();
   private final List<String> log = new CopyOnWriteArrayList<>();
   private final Claimlock worker = new Claimlock(Servers.server.settings());
-  private final Claim claim = (Claim) worker.claim(ClaimOptions.key(key));
+  private final Claim claim = (Claim) worker.claim(Servers.takeOver(key));
   private final AtomicBoolean isDown = new AtomicBoolean();
 
   @BeforeEach
@@ -143,6 +142,8 @@ class LateWriteTest {
     assertThatThrownBy(() -> charge(claim, db, LateWriteTest::never)).hasMessage("connection lost");
     isDown.set(state.equals("down"));
     worker.close();
+    // Closing leaves the claim to expire, so another client abandons it.
+    ((Claim) Servers.client.claim(Servers.takeOver(key).token(claim.token()))).close();
     assertThat(isPending()).isEqualTo(!state.equals("recovered"));
     if (isPending()) {
       jdbc.execute(loggedStatement());

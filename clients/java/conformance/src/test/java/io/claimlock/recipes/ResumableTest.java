@@ -6,6 +6,7 @@ import static io.claimlock.recipes.Servers.database;
 import static io.claimlock.recipes.Servers.jdbc;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
 
 import com.fasterxml.jackson.annotation.JsonAlias;
 import com.fasterxml.jackson.databind.DeserializationFeature;
@@ -136,9 +137,10 @@ class ResumableTest {
                     + " (SELECT id FROM claimlock_resumables WHERE name = ?)",
             stored,
             name);
-        Resumable<?, String> lenient = isInput ? reading(codec, TEXT) : reading(TEXT, codec);
+        Resumable<?, String> standard = isInput ? reading(codec, TEXT) : reading(TEXT, codec);
+        var lenient = standard.strict(false);
         for (var checkout :
-            lost == null ? List.of(lenient.strict()) : List.of(lenient.strict(), lenient)) {
+            lost == null ? List.of(standard) : List.of(standard, standard.strict(), lenient)) {
           log.clear();
           function(null);
           assertThat(checkout.resume(calls).finished())
@@ -149,6 +151,30 @@ class ResumableTest {
     } finally {
       logger.setFilter(null);
     }
+  }
+
+  @ParameterizedTest
+  @CsvSource(
+      delimiter = '|',
+      value = {"{\"amountCents\": 42.5, \"old\": 1} | 1", "{\"cents\": 4200} | 0"})
+  void olderFunctionsAndBareStepsRefuseOnlyARename(String stored, int finished) throws Exception {
+    StepCodec<Renamed> codec = StepJson.of(Renamed.class);
+    crashed(1, null);
+    jdbc.update(
+        "UPDATE claimlock_resumables SET input = ?, step = step - 'is_strict_by_default'"
+            + " WHERE name = ?",
+        stored,
+        name);
+    assertThat(reading(codec, TEXT).resume(calls).finished()).isEqualTo(finished);
+
+    StepCodec<String> raw = StepCodec.json(it -> it, it -> it);
+    attempt(name, old -> old.callOnceOn(calls, "a", raw, r -> stored, r -> Optional.empty()));
+    Throwable error =
+        catchThrowable(() ->
+            attempt(
+                name,
+                claim -> claim.callOnceOn(calls, "a", codec, r -> null, r -> Optional.empty())));
+    assertThat(String.valueOf(error)).contains(finished == 1 ? "null" : "$.cents");
   }
 
   private <I, T> Resumable<I, String> reading(StepCodec<I> input, StepCodec<T> charge) {

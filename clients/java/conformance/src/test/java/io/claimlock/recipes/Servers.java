@@ -7,6 +7,7 @@ import com.zaxxer.hikari.HikariDataSource;
 import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
 import io.claimlock.Claimlock;
+import io.claimlock.OnLeaseOver;
 import io.claimlock.TestServer;
 import java.io.IOException;
 import java.io.UncheckedIOException;
@@ -64,9 +65,13 @@ final class Servers {
     return URL.replace("/postgres?", "/" + name + "?");
   }
 
+  static ClaimOptions takeOver(String key) {
+    return ClaimOptions.key(key).onLeaseOver(OnLeaseOver.TAKE_OVER);
+  }
+
   /** Leaves the claim unfinished, so that the next attempt takes over. */
   static <T> T attempt(String key, Claim.StepFunction<Claim, T, ?> work) throws Exception {
-    try (var claim = (Claim) client.claim(ClaimOptions.key(key))) {
+    try (var claim = (Claim) client.claim(takeOver(key))) {
       return work.apply(claim);
     }
   }

@@ -112,7 +112,11 @@ class SpringApplicationTest {
       return work.call();
     }
 
-    @Idempotent(key = "#{#key}", payload = "#{#key}", onLeaseOver = OnLeaseOver.TAKE_OVER)
+    @Idempotent(
+        key = "#{#key}",
+        scope = "",
+        payload = "#{#key}",
+        onLeaseOver = OnLeaseOver.TAKE_OVER)
     @Retryable(retryFor = CallPendingException.class, backoff = @Backoff(1))
     public Long runTwice(String key, Resumable<Cart, Long> checkout) throws Exception {
       return checkout.run(CurrentLease.claim(), calls, new Cart(7));

@@ -5,6 +5,8 @@ import static org.assertj.core.api.Assertions.assertThat;
 import io.claimlock.Claimlock;
 import io.claimlock.LockOptions;
 import io.claimlock.TestServer;
+import io.claimlock.v1.AdminServiceGrpc;
+import io.claimlock.v1.GetLockRequest;
 import java.io.IOException;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -102,6 +104,16 @@ class ClaimlockLockProviderTest {
   private static Optional<SimpleLock> lock(Claimlock client, Duration atLeast) {
     var job = new LockConfiguration(Instant.now(), "job", Duration.ofMinutes(10), atLeast);
     return new ClaimlockLockProvider(client).lock(job);
+  }
+
+  @Test
+  void theLockDelayDoesNotChangeTheHold() {
+    var job =
+        new LockConfiguration(Instant.now(), "held", Duration.ofMinutes(10), Duration.ofMinutes(1));
+    new ClaimlockLockProvider(client).lock(job).orElseThrow().unlock();
+    var request = GetLockRequest.newBuilder().setResource("held").build();
+    var state = client.call(AdminServiceGrpc.getGetLockMethod(), request, null).getLock();
+    assertThat(state.getFreeIn().getSeconds()).isBetween(50L, 60L);
   }
 
   @Test

@@ -22,11 +22,17 @@ import org.springframework.core.MethodClassKey;
 import org.springframework.core.ReactiveAdapterRegistry;
 import org.springframework.core.ResolvableType;
 import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ConcurrentReferenceHashMap;
 
 /** The validated {@link Idempotent} and {@link Locked} annotations of a bean's method. */
 final class AnnotatedMethod {
+  /** A scope that no application can use, so that its absence has a better error than javac's. */
+  static final String NO_SCOPE = "\0";
+
+  static final String ENTITY = "org.springframework.http.ResponseEntity";
+
   private static final Map<MethodClassKey, AnnotatedMethod> CACHE =
       new ConcurrentReferenceHashMap<>();
 
@@ -59,6 +65,10 @@ final class AnnotatedMethod {
         !isAsync(result) && !KotlinDetector.isSuspendingFunction(method),
         "must finish its work before it returns; return the result itself");
     key = idempotent == null ? null : new Template(this, Template.Use.KEY, idempotent.key());
+    require(
+        idempotent == null || !idempotent.scope().equals(NO_SCOPE),
+        "needs a scope: add scope = \"\" to keep its stored keys, which all callers share, or name"
+            + " their owner, as in scope = \"#{authentication.name}\"");
     scope = idempotent == null ? null : new Template(this, Template.Use.SCOPE, idempotent.scope());
     lockName = locked == null ? null : new Template(this, Template.Use.LOCK, locked.value());
     if (idempotent != null) {
@@ -74,6 +84,11 @@ final class AnnotatedMethod {
       checkDurations(locked.lease(), locked.maxWait(), locked.holdAtLeast(), locked.lockDelay());
       require(
           locked.renew() || !locked.lease().isEmpty(), "has renew = false, so it needs a lease");
+      require(
+          !hasCron()
+              || (!locked.holdAtLeast().isEmpty() && parse(locked.holdAtLeast()).isPositive()),
+          "has a cron schedule, so an instance whose clock is behind would run it again; add"
+              + " holdAtLeast = \"30s\", or another time that is shorter than its interval");
     }
   }
 
@@ -91,7 +106,7 @@ final class AnnotatedMethod {
   }
 
   boolean returnsEntity() {
-    return resultType.toClass().getName().equals("org.springframework.http.ResponseEntity");
+    return resultType.toClass().getName().equals(ENTITY);
   }
 
   /** By default, names the bean's class, because several beans can inherit one method. */
@@ -134,6 +149,12 @@ final class AnnotatedMethod {
         throw new IllegalStateException(this + " has \"" + text + "\"; use a duration like 30s", e);
       }
     }
+  }
+
+  private boolean hasCron() {
+    return AnnotatedElementUtils.findMergedRepeatableAnnotations(method, Scheduled.class).stream()
+        .map(Scheduled::cron)
+        .anyMatch(cron -> !cron.isEmpty() && !cron.equals(Scheduled.CRON_DISABLED));
   }
 
   private boolean has(String annotation) {

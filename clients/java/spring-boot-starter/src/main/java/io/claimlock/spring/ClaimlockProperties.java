@@ -22,13 +22,14 @@ record ClaimlockProperties(
     String caFile,
     String clientCertFile,
     String clientKeyFile,
+    String insecure,
     String callTimeout,
     Integer callPoolSize,
     @DefaultValue Http http) {
 
   record Http(
       List<String> paths,
-      @DefaultValue({"POST", "PATCH"}) List<String> methods,
+      List<String> methods,
       OnLeaseOver onLeaseOver,
       @DefaultValue("true") boolean keyRequired,
       boolean shared,
@@ -49,6 +50,7 @@ record ClaimlockProperties(
     variables.put("CLAIMLOCK_CA_FILE", caFile);
     variables.put("CLAIMLOCK_CLIENT_CERT_FILE", clientCertFile);
     variables.put("CLAIMLOCK_CLIENT_KEY_FILE", clientKeyFile);
+    variables.put("CLAIMLOCK_INSECURE", insecure);
     variables.put("CLAIMLOCK_CALL_TIMEOUT", callTimeout);
     return Settings.from(variables);
   }

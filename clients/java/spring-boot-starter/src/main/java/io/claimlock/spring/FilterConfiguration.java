@@ -36,11 +36,13 @@ class FilterConfiguration {
     var options =
         new IdempotencyOptions(http.onLeaseOver())
             .paths(http.paths().toArray(String[]::new))
-            .methods(http.methods().toArray(String[]::new))
             .keyRequired(http.keyRequired())
             .failOpen(http.failOpen())
             .maxBody(Math.toIntExact(http.maxBody().toBytes()))
             .responseRetention(http.responseRetention());
+    if (http.methods() != null) {
+      options.methods(http.methods().toArray(String[]::new));
+    }
     if (http.shared()) {
       options.shared();
     }

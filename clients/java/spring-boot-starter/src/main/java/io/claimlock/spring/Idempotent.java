@@ -21,8 +21,11 @@ public @interface Idempotent {
   /** A template for the key. */
   String key();
 
-  /** A template for the key's owner. Set it if end users choose the keys. */
-  String scope() default "";
+  /**
+   * A template for the key's owner, or empty if all callers share the keys. The application does
+   * not start without it.
+   */
+  String scope() default AnnotatedMethod.NO_SCOPE;
 
   /** Defaults to the bean's class and the method name, so set it before renaming either. */
   String operation() default "";

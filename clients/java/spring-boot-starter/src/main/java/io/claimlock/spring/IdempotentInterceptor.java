@@ -77,7 +77,13 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
   private Codec<Object> checked(
       ResultCodec codec, Payload payload, String issuer, ClaimOptions options) {
     var checks =
-        Map.of("claimlock-arguments", payload.hidden.toString(), "claimlock-issuer", issuer);
+        Map.of(
+            "claimlock-arguments",
+            payload.hidden.toString(),
+            "claimlock-fields",
+            payload.assigned.isEmpty() ? "" : payload.assigned.toString(),
+            "claimlock-issuer",
+            issuer);
     Map<String, String> digests =
         Maps.transformValues(
             Maps.filterValues(checks, value -> !value.isEmpty()), IdempotentInterceptor::digest);

@@ -4,6 +4,7 @@ import io.claimlock.BoundExecutor;
 import io.claimlock.SqlExecutor;
 import java.sql.Connection;
 import java.util.List;
+import java.util.function.BooleanSupplier;
 import org.springframework.jdbc.core.JdbcOperations;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.Assert;
@@ -36,5 +37,10 @@ public final class JdbcTransaction implements BoundExecutor<RuntimeException> {
   @Override
   public void onStepFailed() {
     FailedStep.mark();
+  }
+
+  @Override
+  public BooleanSupplier watchTransaction() {
+    return OpenTransaction.watch();
   }
 }

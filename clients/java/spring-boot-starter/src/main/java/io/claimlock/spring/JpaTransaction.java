@@ -4,6 +4,7 @@ import io.claimlock.BoundExecutor;
 import io.claimlock.SqlExecutor;
 import jakarta.persistence.EntityManager;
 import java.util.List;
+import java.util.function.BooleanSupplier;
 import org.hibernate.Session;
 import org.hibernate.engine.spi.SessionImplementor;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -36,6 +37,13 @@ public final class JpaTransaction implements BoundExecutor<RuntimeException> {
   @Override
   public void onStepFailed() {
     FailedStep.mark();
+  }
+
+  @Override
+  public BooleanSupplier watchTransaction() {
+    return TransactionSynchronizationManager.isActualTransactionActive()
+        ? OpenTransaction.watch()
+        : () -> entities.isOpen() && entities.isJoinedToTransaction();
   }
 
   private boolean isInTransaction() {

@@ -28,8 +28,9 @@ public @interface Locked {
 
   String maxWait() default "";
 
-  /** For a short scheduled job, set this above the clock difference between your instances. */
+  /** Required for a cron job: set it above the clock difference between your instances. */
   String holdAtLeast() default "";
 
+  /** See {@link io.claimlock.LockOptions#lockDelay}. */
   String lockDelay() default "";
 }

@@ -10,6 +10,7 @@ import java.io.ByteArrayOutputStream;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.lang.reflect.Field;
+import java.lang.reflect.Modifier;
 import java.lang.reflect.Proxy;
 import java.math.BigDecimal;
 import java.util.HashSet;
@@ -17,6 +18,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeSet;
+import java.util.stream.Collectors;
 import java.util.stream.Stream;
 import org.springframework.beans.BeanUtils;
 import org.springframework.util.ClassUtils;
@@ -31,12 +33,16 @@ final class Payload {
       Json.mapper(Access.WRITE_ONLY)
           .addModule(new SimpleModule().setSerializerModifier(new StableForm(VERBATIM)))
           .build();
-  private static final Map<Class<?>, List<Field>> HIDDEN = new ConcurrentReferenceHashMap<>();
+  private static final Map<Class<?>, Map<Boolean, List<Field>>> HIDDEN =
+      new ConcurrentReferenceHashMap<>();
 
   final byte[] json;
 
   /** What distinguishes arguments that have the same JSON: subtypes, and fields without getters. */
   final Set<String> hidden = new TreeSet<>();
+
+  /** The other fields without getters. Results that 0.7.0 stored have no digest of these. */
+  final Set<String> assigned = new TreeSet<>();
 
   static Payload of(AnnotatedMethod method, Object[] arguments) {
     var selected = method.payload.stream().map(part -> part.evaluate(arguments)).toList();
@@ -93,29 +99,37 @@ final class Payload {
     if (isSubtype && !type.isHidden() && !Proxy.isProxyClass(type)) {
       hidden.add(path + ":" + type.getSimpleName());
     }
-    for (Field field : HIDDEN.computeIfAbsent(type, Payload::hiddenFields)) {
-      Object value = ReflectionUtils.getField(field, bean);
-      value = value instanceof BigDecimal number ? number.stripTrailingZeros() : value;
-      hidden.add(path + "/" + field.getName() + "=" + STABLE.writeValueAsString(value));
+    for (var group : HIDDEN.computeIfAbsent(type, Payload::hiddenFields).entrySet()) {
+      for (Field field : group.getValue()) {
+        Object value = ReflectionUtils.getField(field, bean);
+        value = value instanceof BigDecimal number ? number.stripTrailingZeros() : value;
+        String entry = path + "/" + field.getName() + "=" + STABLE.writeValueAsString(value);
+        (group.getKey() ? hidden : assigned).add(entry);
+      }
     }
   }
 
-  /** The simple values that a constructor receives, and that Jackson neither writes nor ignores. */
-  private static List<Field> hiddenFields(Class<?> type) {
-    Set<String> names = new HashSet<>();
+  /**
+   * The simple values that Jackson neither writes nor ignores, by whether a constructor receives
+   * them. A final field that none receives is the object's own, such as a trace ID.
+   */
+  private static Map<Boolean, List<Field>> hiddenFields(Class<?> type) {
+    Set<String> parameters = new HashSet<>();
     for (var constructor : type.getDeclaredConstructors()) {
-      Stream.of(constructor.getParameters()).forEach(parameter -> names.add(parameter.getName()));
+      Stream.of(constructor.getParameters()).forEach(p -> parameters.add(p.getName()));
     }
     var config = STABLE.getSerializationConfig();
     var bean = config.introspect(STABLE.constructType(type));
-    names.removeAll(config.getDefaultPropertyIgnorals(type, bean.getClassInfo()).getIgnored());
+    var known =
+        new HashSet<>(config.getDefaultPropertyIgnorals(type, bean.getClassInfo()).getIgnored());
     bean.findProperties().stream()
         .filter(p -> p.couldSerialize())
-        .forEach(p -> names.remove(p.getInternalName()));
+        .forEach(p -> known.add(p.getInternalName()));
     return Values.fields(type).stream()
-        .filter(field -> names.contains(field.getName()) && !type.isRecord())
+        .filter(field -> !known.contains(field.getName()) && !type.isRecord())
+        .filter(f -> parameters.contains(f.getName()) || !Modifier.isFinal(f.getModifiers()))
         .filter(field -> !field.isAnnotationPresent(JsonIgnore.class) && !Values.hasGetter(field))
         .filter(field -> BeanUtils.isSimpleProperty(field.getType()))
-        .toList();
+        .collect(Collectors.partitioningBy(field -> parameters.contains(field.getName())));
   }
 }

@@ -6,6 +6,7 @@ import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
 import com.google.common.collect.Lists;
 import com.google.protobuf.ByteString;
 import io.claimlock.Codec;
+import io.claimlock.CredentialHeaders;
 import io.claimlock.v1.Header;
 import io.claimlock.v1.StoredResponse;
 import java.io.IOException;
@@ -61,7 +62,7 @@ final class ResultCodec {
       return custom.encoder().apply(result).toBuilder().addHeaders(header(FORMAT, CUSTOM));
     }
     try {
-      Object value = result != null && method.returnsEntity() ? toEntity(result) : result;
+      Object value = isEntity(result) ? toEntity(result) : result;
       byte[] json = JSON.writeValueAsBytes(value);
       String format = PLAIN;
       if (loss(value, json, format) != null) {
@@ -146,18 +147,27 @@ final class ResultCodec {
     }
   }
 
+  /** Also if the method is declared to return a supertype, so that no credential is stored. */
+  private boolean isEntity(Object result) {
+    return result != null
+        && (method.returnsEntity() || result.getClass().getName().equals(AnnotatedMethod.ENTITY));
+  }
+
   // The signatures name no Spring Web type, because that dependency is optional.
   private static Entity<?> toEntity(Object result) {
     var response = (ResponseEntity<?>) result;
     Map<String, List<String>> headers = new LinkedHashMap<>();
     response.getHeaders().forEach(headers::put);
+    headers.keySet().removeIf(CredentialHeaders::contains);
     return new Entity<>(response.getStatusCode().value(), headers, response.getBody());
   }
 
   private static Object fromEntity(Entity<?> entity) {
     var response = ResponseEntity.status(entity.status());
     for (var header : entity.headers().entrySet()) {
-      response.header(header.getKey(), header.getValue().toArray(String[]::new));
+      if (!CredentialHeaders.contains(header.getKey())) {
+        response.header(header.getKey(), header.getValue().toArray(String[]::new));
+      }
     }
     return response.body(entity.body());
   }

@@ -1,7 +1,6 @@
 package io.claimlock.spring;
 
 import io.claimlock.spring.web.IdempotencyFilter;
-import java.lang.System.Logger.Level;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Set;
@@ -86,10 +85,10 @@ class SettingsCheck {
         Assert.state(
             CollectionUtils.isEmpty(properties.http().paths()),
             "claimlock.http.paths must also be set during AOT processing");
-        if (properties.http().onLeaseOver() != null) {
-          System.getLogger("io.claimlock")
-              .log(Level.WARNING, "claimlock.http.paths is not set, so its filter is off");
-        }
+        Assert.state(
+            properties.http().onLeaseOver() == null,
+            "claimlock.http.on-lease-over protects nothing without paths; add"
+                + " claimlock.http.paths=/**, or leave the policy unset or empty");
       }
     };
   }

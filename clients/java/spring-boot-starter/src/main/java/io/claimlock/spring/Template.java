@@ -1,5 +1,6 @@
 package io.claimlock.spring;
 
+import io.claimlock.Names;
 import java.lang.reflect.Field;
 import java.lang.reflect.Method;
 import java.time.temporal.Temporal;
@@ -48,12 +49,14 @@ final class Template {
               + "name|principal|details|token|claims|\\w*ttributes|sub|subject|email|user|user[nN]ame|id|\\w+Id)\\b");
 
   private final AnnotatedMethod owner;
+  private final Use use;
   private final String label;
   private final Map<String, Class<?>> variables = new HashMap<>();
   private final List<Expression> parts;
 
   Template(AnnotatedMethod owner, Use use, String text) {
     this.owner = owner;
+    this.use = use;
     label = "has the " + use.name().toLowerCase(Locale.ROOT) + " \"" + text + "\", which ";
     String[] names = NAMES.getParameterNames(owner.method);
     for (int i = 0; i < owner.method.getParameterCount(); i++) {
@@ -75,7 +78,7 @@ final class Template {
         if (part instanceof SpelExpression expression) {
           check(expression.getAST(), true);
         } else {
-          checkLiteral(part.getExpressionString(), use);
+          checkLiteral(part.getExpressionString());
         }
       }
     } catch (ExpressionException e) {
@@ -102,7 +105,11 @@ final class Template {
       // An object's string form can differ for each retry.
       require(isId(id.getClass()), "is an object, not an ID");
       String value = id instanceof Enum<?> constant ? constant.name() : id.toString();
-      require(!value.isEmpty(), "has no value for " + part.getExpressionString());
+      boolean isNoOwner =
+          use == Use.SCOPE
+              && part instanceof SpelExpression
+              && (value.isBlank() || Names.isPlaceholder(value));
+      require(!value.isEmpty() && !isNoOwner, "has no value for " + part.getExpressionString());
       text.append(value);
     }
     return text.toString();
@@ -113,8 +120,9 @@ final class Template {
   }
 
   /** Written as for {@code @Cacheable} or {@code @PreAuthorize}, an expression is a constant. */
-  private void checkLiteral(String text, Use use) {
-    String problem = "looks like an expression; put it in #{...}, or a constant in #{'...'}";
+  private void checkLiteral(String text) {
+    String problem =
+        "looks like an expression; put it in #{...}, or keep the constant with " + asConstant(text);
     require(
         VARIABLE.matcher(text).results().noneMatch(m -> variables.containsKey(m.group(1))),
         problem);
@@ -126,20 +134,24 @@ final class Template {
           type != null
               && accessors(type, path.group(2))
                   .anyMatch(t -> t != void.class && t != boolean.class && !t.isEnum());
+      isOwner |=
+          isId(ClassUtils.resolvePrimitiveIfNecessary(variables.getOrDefault(text, Object.class)));
       require(!isOwner && !BARE_SCOPE.matcher(text).find(), problem);
     }
-    if (text.contains("${")) {
-      // Resolving it would rename the locks and keys that earlier releases hold.
-      LogFactory.getLog(Template.class)
-          .warn(
-              owner
-                  + " "
-                  + label
-                  + "has a ${...} placeholder that is not resolved; pass its value as an argument");
-    } else if (text.contains("{")
+    // Resolving it would rename the locks and keys that earlier releases hold.
+    require(
+        !text.contains("${"),
+        "has a ${...} placeholder that is not resolved; pass its value as an argument, or keep the"
+            + " current name with "
+            + asConstant(text));
+    if (text.contains("{")
         || (parts.size() == 1 && variables.containsKey(text.split("\\.", 2)[0]))) {
       LogFactory.getLog(Template.class).warn(owner + " " + label + problem);
     }
+  }
+
+  private static String asConstant(String text) {
+    return "#{'" + text.replace("'", "''") + "'}";
   }
 
   private void check(SpelNode node, boolean isOnRoot) {

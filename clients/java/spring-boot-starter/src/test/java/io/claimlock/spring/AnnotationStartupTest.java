@@ -4,9 +4,6 @@ import static io.claimlock.OnLeaseOver.TAKE_OVER;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
-import ch.qos.logback.classic.Logger;
-import ch.qos.logback.classic.spi.ILoggingEvent;
-import ch.qos.logback.core.read.ListAppender;
 import jakarta.annotation.PostConstruct;
 import java.math.BigDecimal;
 import java.util.concurrent.CompletableFuture;
@@ -14,12 +11,13 @@ import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.NullSource;
 import org.junit.jupiter.params.provider.ValueSource;
-import org.slf4j.LoggerFactory;
 import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Lazy;
+import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
@@ -35,17 +33,34 @@ class AnnotationStartupTest {
   }
 
   static class Key {
-    @Idempotent(key = "#id", onLeaseOver = TAKE_OVER)
+    @Idempotent(key = "#id", scope = "", onLeaseOver = TAKE_OVER)
     public void run(String id) {}
   }
 
+  static class NoScope {
+    @Idempotent(key = "#{#id}", onLeaseOver = TAKE_OVER)
+    public void run(String id) {}
+  }
+
+  static class Placeholder {
+    @Locked("${job}")
+    public void run() {}
+  }
+
+  static class Cron {
+    @Scheduled(fixedRate = 1000)
+    @Scheduled(cron = "@daily")
+    @Locked("a")
+    public void run() {}
+  }
+
   static class NoCodec {
-    @Idempotent(key = "#{1}", codec = "absent", onLeaseOver = TAKE_OVER)
+    @Idempotent(key = "#{1}", codec = "absent", scope = "", onLeaseOver = TAKE_OVER)
     public void run() {}
   }
 
   static class Streamed {
-    @Idempotent(key = "#{1}", onLeaseOver = TAKE_OVER)
+    @Idempotent(key = "#{1}", scope = "", onLeaseOver = TAKE_OVER)
     public Stream<String> run() {
       return Stream.of();
     }
@@ -112,6 +127,9 @@ class AnnotationStartupTest {
   @ParameterizedTest
   @CsvSource({
     "Key, #{...}",
+    "NoScope, add scope = \"\"",
+    "Placeholder, with #{'${job}'}",
+    "Cron, add holdAtLeast",
     "NoCodec, Codec bean",
     "Streamed, returns a stream",
     "Later, before it returns",
@@ -143,6 +161,7 @@ class AnnotationStartupTest {
         "authentication.name",
         "principal.username",
         "authentication.getName()",
+        "id",
         "#id",
         "user-#id",
         "{id}",
@@ -184,16 +203,16 @@ class AnnotationStartupTest {
     scope(text).expand(new Object[] {"a", new Shop.Charge("b", BigDecimal.ONE)});
   }
 
+  @ParameterizedTest
+  @NullSource
+  @ValueSource(strings = {" ", "null", "[object Object]"})
+  void refusesOwner(String id) {
+    assertThatThrownBy(() -> scope("user-#{#id}").expand(new Object[] {id, null}))
+        .hasMessageContaining("has no value");
+  }
+
   @Test
-  void warnsOfAPlaceholder() {
-    var log = new ListAppender<ILoggingEvent>();
-    log.start();
-    ((Logger) LoggerFactory.getLogger(Template.class)).addAppender(log);
-    var method =
-        AnnotatedMethod.of(
-            ClassUtils.getMethod(Valid.class, "run", String.class, Shop.Charge.class), Valid.class);
-    assertThat(new Template(method, Template.Use.LOCK, "${job}").expand(new Object[2]))
-        .isEqualTo("${job}");
-    assertThat(log.list).singleElement().asString().contains("placeholder");
+  void aQuotedPlaceholderKeepsItsName() {
+    assertThat(scope("#{'${job}'}").expand(new Object[2])).isEqualTo("${job}");
   }
 }

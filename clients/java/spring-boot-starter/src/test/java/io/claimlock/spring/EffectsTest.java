@@ -3,6 +3,7 @@ package io.claimlock.spring;
 import static io.claimlock.OnLeaseOver.MARK_UNCERTAIN;
 import static io.claimlock.StepCodec.LONG;
 import static io.claimlock.StepCodec.TEXT;
+import static io.claimlock.spring.Shop.takeOver;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatIllegalStateException;
@@ -176,7 +177,7 @@ class EffectsTest {
     }
 
     @Transactional("jpaManager")
-    @Idempotent(key = "#{#p0}", onLeaseOver = MARK_UNCERTAIN)
+    @Idempotent(key = "#{#p0}", scope = "", onLeaseOver = MARK_UNCERTAIN)
     public String annotated(String id) throws Exception {
       return handler.run(CurrentLease.claim());
     }
@@ -291,7 +292,7 @@ class EffectsTest {
 
   /** Leaves the claim unfinished, so that the next attempt takes over. */
   private static String attempt(Body<Claim> body) throws Exception {
-    try (var claim = (Claim) client.claim(ClaimOptions.key(key))) {
+    try (var claim = (Claim) client.claim(takeOver(key))) {
       return body.run(claim);
     }
   }
@@ -365,7 +366,7 @@ class EffectsTest {
   @ParameterizedTest
   @EnumSource
   void retriesAfterRollback(Driver driver) throws Exception {
-    try (var claim = (Claim) client.claim(ClaimOptions.key(key))) {
+    try (var claim = (Claim) client.claim(takeOver(key))) {
       Body<SqlExecutor<?>> failing =
           tx -> {
             claim.once(tx, "order", TEXT, () -> driver.insert(tx));
@@ -437,7 +438,7 @@ class EffectsTest {
 
   @Test
   void noProgressAfterCompletionInSql() {
-    try (var claim = (Claim) client.claim(ClaimOptions.key(key))) {
+    try (var claim = (Claim) client.claim(takeOver(key))) {
       completeInSql(claim);
       assertThatThrownBy(() -> claim.saveCheckpoint(new byte[1]))
           .isInstanceOf(LeaseLostException.class);
@@ -658,7 +659,7 @@ class EffectsTest {
         reference ->
             client
                 .idempotent(
-                    ClaimOptions.key(reference),
+                    takeOver(reference),
                     Codec.TEXT,
                     inner -> {
                       throw new NoEffectException("refused");
@@ -670,7 +671,7 @@ class EffectsTest {
 
   @Test
   void runningCallPreventsCompletion() throws Exception {
-    try (var claim = (Claim) client.claim(ClaimOptions.key(key))) {
+    try (var claim = (Claim) client.claim(takeOver(key))) {
       Claim.StepFunction<String, Long, ?> run =
           reference -> {
             assertThat(pool.getHikariPoolMXBean().getActiveConnections()).isZero();

@@ -17,7 +17,6 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.annotation.JsonSerialize;
 import com.fasterxml.jackson.databind.util.StdConverter;
-import io.claimlock.ClaimOptions;
 import io.claimlock.ClaimRejectedException;
 import io.claimlock.Claimlock;
 import io.claimlock.Codec;
@@ -225,7 +224,7 @@ class IdempotentTest {
       return body.get();
     }
 
-    @Idempotent(key = "#{#key}", operation = "order", onLeaseOver = MARK_UNCERTAIN)
+    @Idempotent(key = "#{#key}", operation = "order", scope = "", onLeaseOver = MARK_UNCERTAIN)
     public Order order(String key, Object request) {
       return (Order) run();
     }
@@ -234,19 +233,20 @@ class IdempotentTest {
         key = "#{#key}",
         operation = "order",
         payload = "#{#order.extra}",
+        scope = "",
         onLeaseOver = MARK_UNCERTAIN)
     public void save(String key, Order order) {
       order.id = (long) runs.incrementAndGet();
     }
 
-    @Idempotent(key = "#{#key}", onLeaseOver = MARK_UNCERTAIN)
+    @Idempotent(key = "#{#key}", scope = "", onLeaseOver = MARK_UNCERTAIN)
     public ResponseEntity<Deposit> entity(String key) {
       return ResponseEntity.status(201)
           .header("Link", "a", "b")
           .body(new Deposit(runs.incrementAndGet()));
     }
 
-    @Idempotent(key = "#{#key}", codec = "text", onLeaseOver = MARK_UNCERTAIN)
+    @Idempotent(key = "#{#key}", codec = "text", scope = "", onLeaseOver = MARK_UNCERTAIN)
     public String text(String key) {
       return "run " + runs.incrementAndGet();
     }
@@ -261,7 +261,7 @@ class IdempotentTest {
 
     @TransactionalEventListener
     @Transactional(propagation = Propagation.REQUIRES_NEW)
-    @Idempotent(key = "#{#key}", onLeaseOver = MARK_UNCERTAIN)
+    @Idempotent(key = "#{#key}", scope = "", onLeaseOver = MARK_UNCERTAIN)
     public void on(String key) {
       run();
     }
@@ -424,9 +424,7 @@ class IdempotentTest {
   void customCodec() {
     assertThat(service.text(key)).isEqualTo(service.text(key));
     var options =
-        ClaimOptions.key(key)
-            .operation(Service.class.getName() + ".text")
-            .json("[\"" + key + "\"]");
+        Shop.takeOver(key).operation(Service.class.getName() + ".text").json("[\"" + key + "\"]");
     assertThat(context.getBean(Claimlock.class).idempotent(options, Codec.TEXT, c -> "").value())
         .isEqualTo("run 1");
   }
@@ -455,6 +453,7 @@ class IdempotentTest {
             new Typed(Set.of(new Refund(1)))),
         arguments(List.of(new Order()), List.of(new Order()), List.of(new RushOrder())),
         arguments(new Money(1), new Money(1), new Money(2)),
+        arguments(order(o -> o.hidden = 1), order(o -> o.hidden = 1), order(o -> o.hidden = 2)),
         arguments(new Deposit(1), new Deposit(1), new Refund(1)),
         arguments(new Order(), order(o -> o.secret = "s"), new RushOrder()));
   }
@@ -496,7 +495,7 @@ class IdempotentTest {
     var order = order(o -> o.days = Set.of(DayOfWeek.values()));
     var json = new ObjectMapper().findAndRegisterModules();
     var options =
-        ClaimOptions.key(key).operation("order").json(json.writeValueAsBytes(List.of(key, order)));
+        Shop.takeOver(key).operation("order").json(json.writeValueAsBytes(List.of(key, order)));
     context
         .getBean(Claimlock.class)
         .idempotent(

@@ -4,6 +4,7 @@ import static org.springframework.security.config.Customizer.withDefaults;
 
 import com.fasterxml.jackson.annotation.JsonIgnore;
 import com.fasterxml.jackson.annotation.JsonProperty;
+import io.claimlock.ClaimOptions;
 import io.claimlock.NoEffectException;
 import io.claimlock.OnLeaseOver;
 import jakarta.servlet.AsyncContext;
@@ -71,6 +72,10 @@ import org.springframework.web.servlet.mvc.method.annotation.StreamingResponseBo
 class Shop {
   static final AtomicInteger runs = new AtomicInteger();
 
+  static ClaimOptions takeOver(String key) {
+    return ClaimOptions.key(key).onLeaseOver(OnLeaseOver.TAKE_OVER);
+  }
+
   record Charge(String id, BigDecimal amount) {}
 
   /** Spring converts a type with a public String constructor by calling toString. */
@@ -110,6 +115,15 @@ class Shop {
             request.getParameter("_csrf");
           } else if ("consume".equals(action)) {
             request.getInputStream().readAllBytes();
+          } else if ("transaction".equals(action)) {
+            var transactions = new Transactions();
+            var transaction = transactions.getTransaction(null);
+            try {
+              chain.doFilter(request, response);
+            } finally {
+              transactions.rollback(transaction);
+            }
+            return;
           } else if ("entity".equals(action) || "id".equals(action)) {
             Object user = action.equals("id") ? 7L : new Customer("anna");
             SecurityContextHolder.getContext()
@@ -273,12 +287,12 @@ class Shop {
     }
 
     @PreAuthorize("authentication.name == 'anna'")
-    @Idempotent(key = "#{#id}", onLeaseOver = OnLeaseOver.TAKE_OVER, lease = "10s")
+    @Idempotent(key = "#{#id}", scope = "", onLeaseOver = OnLeaseOver.TAKE_OVER, lease = "10s")
     public void refund(String id) {
       runs.incrementAndGet();
     }
 
-    @Idempotent(key = "#{#id}", onLeaseOver = OnLeaseOver.TAKE_OVER)
+    @Idempotent(key = "#{#id}", scope = "", onLeaseOver = OnLeaseOver.TAKE_OVER)
     public void decline(UUID id) {
       throw new NoEffectException("declined");
     }
@@ -303,7 +317,7 @@ class Shop {
   }
 
   abstract static class Sender {
-    @Idempotent(key = "#{#id}", onLeaseOver = OnLeaseOver.TAKE_OVER)
+    @Idempotent(key = "#{#id}", scope = "", onLeaseOver = OnLeaseOver.TAKE_OVER)
     public void send(Object id, Object payload) {
       runs.incrementAndGet();
     }

@@ -4,7 +4,6 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
-import io.claimlock.ClaimOptions;
 import io.claimlock.ClaimRejectedException;
 import io.claimlock.ClaimResult;
 import io.claimlock.Claimlock;
@@ -150,7 +149,6 @@ class StarterTest {
     "redirect, 302, ''",
     "declined, 402, Payment Required",
     "callable, 200, callable 1",
-    "async-status?status=401, 401, refused 1",
     "future, 200, future 1",
     "stream, 200, stream 1",
     "servlet-async, 200, servlet 1"
@@ -167,6 +165,7 @@ class StarterTest {
     "async-failure, 500, problems/uncertain",
     "timeout, 503, problems/in-flight",
     "fallback, 200, problems/in-flight",
+    "async-status?status=401, 401, problems/uncertain",
     "async-status?status=429, 429, problems/uncertain",
     "gateway-eof, 500, problems/uncertain",
     "gateway-reset, 500, problems/uncertain",
@@ -178,8 +177,15 @@ class StarterTest {
     assertThat(send(order(route, JSON, CHARGE)).body()).contains(retryBody);
   }
 
+  @Test
+  void theFilterRefusesAnOuterTransaction() throws Exception {
+    var response = send(order("json", JSON, CHARGE).header("X-Earlier", "transaction"));
+    assertThat(response.body()).contains("problems/misconfigured");
+    assertThat(send(order("json", JSON, CHARGE)).body()).isEqualTo("tea 1");
+  }
+
   @ParameterizedTest
-  @CsvSource({"POST, nothing", "POST, parse", "PATCH, nothing"})
+  @CsvSource({"POST, nothing", "PUT, nothing", "DELETE, nothing", "POST, parse", "PATCH, nothing"})
   void aFormReachesTheHandlerAndIsComparedAsSent(String method, String earlier) throws Exception {
     String form = "item=green+tea&item=%C3%A4";
     var request =
@@ -190,7 +196,7 @@ class StarterTest {
     assertThat(first.body()).isEqualTo("[query, green tea, ä] 1");
     assertReplayed(first, send(request));
     var asSent =
-        ClaimOptions.key(key)
+        Shop.takeOver(key)
             .scope("anna")
             .operation(method + " /orders/form?item=query")
             .body(form.getBytes(UTF_8));

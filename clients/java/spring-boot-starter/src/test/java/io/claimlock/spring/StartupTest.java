@@ -78,11 +78,12 @@ class StartupTest {
           """
           claimlock.http.path=/orders/* | unknown property claimlock.http.path;
           claimlock.paths[0]=/orders/* | property claimlock.paths
+          claimlock.tenant=acme | protects nothing without paths
           claimlock.tennant=acme | property claimlock.tennant
-          spring.profiles.active=customized | customizer
+          spring.profiles.active=customized claimlock.http.on-lease-over= | customizer
           CLAIMLOCK_HTTP_PATH=/orders/* | property claimlock.http.path;
           claimlock.http.paths=/shop/orders/** | context path
-          claimlock.http.paths=/orders/*,/cart | claimlock.http.methods
+          claimlock.http.paths=/orders/*,/cart claimlock.http.methods=POST | claimlock.http.methods
           claimlock.http.paths=/orders | correct or remove
           claimlock.http.paths=/** spring.main.web-application-type=reactive | WebFlux
           """)
@@ -93,6 +94,9 @@ class StartupTest {
   @ParameterizedTest
   @ValueSource(
       strings = {
+        "claimlock.http.on-lease-over=",
+        "claimlock.http.paths=/cart claimlock.endpoint=http://a.invalid claimlock.credential=a"
+            + " claimlock.insecure=true",
         "claimlock.http.paths=${claimlock.refunds.paths} claimlock.refunds.paths=/refunds",
         "claimlock.http.paths=/shop/items,/api/cart,/other claimlock.http.methods=POST,PUT"
             + " spring.mvc.servlet.path=/api claimlock.enabled=true claimlock.http.maxWait=1s",

@@ -207,8 +207,12 @@ final class Execution implements AsyncListener {
       Stage stage = progress.stage();
       RuntimeException unresolved = claim.endSteps().orElse(null);
       boolean mayFree = hasDefaultStatuses && !wasAsync && !claim.wasUsed();
+      boolean isRefusal = hasDefaultStatuses && !claim.wasUsed() && REFUSALS.contains(status);
+      // The handler itself may pass on a provider's refusal, after a charge.
       boolean isRefused =
-          mayFree && (REFUSALS.contains(status) || (stage == Stage.ADVICE && progress.prevent()));
+          mayFree
+              && ((isRefusal && !progress.hasStarted(handled))
+                  || (stage == Stage.ADVICE && progress.prevent()));
       boolean isRouted =
           mayFree
               && status / 100 == 3
@@ -232,7 +236,7 @@ final class Execution implements AsyncListener {
             filter.client, key, Redirects.url(request), captured, options.responseRetention);
       } else if (handled != null && status >= 500) {
         fail(handled);
-      } else if (isRejected || !isStored(request, status)) {
+      } else if (isRejected || isRefusal || !isStored(request, status)) {
         fail(new UnstoredStatus());
       } else {
         replacement =

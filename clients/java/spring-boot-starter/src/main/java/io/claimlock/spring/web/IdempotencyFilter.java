@@ -8,6 +8,7 @@ import io.claimlock.ClaimOptions;
 import io.claimlock.ClaimResult;
 import io.claimlock.Claimlock;
 import io.claimlock.LeaseLostException;
+import io.claimlock.SpringTransaction;
 import io.claimlock.spring.web.IdempotencyListener.Event;
 import io.claimlock.v1.StoredResponse;
 import jakarta.servlet.DispatcherType;
@@ -23,13 +24,10 @@ import java.util.Collections;
 import java.util.EnumSet;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.Set;
-import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.core.Ordered;
 import org.springframework.http.server.PathContainer;
 import org.springframework.http.server.RequestPath;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
 import org.springframework.web.util.ServletRequestPathUtils;
 import org.springframework.web.util.UriUtils;
@@ -41,11 +39,6 @@ import org.springframework.web.util.UriUtils;
 public final class IdempotencyFilter extends HttpFilter {
   static final System.Logger LOG = System.getLogger("io.claimlock");
   private static final String EXECUTION = Execution.class.getName();
-  private static final String KEY_SEEN = IdempotencyFilter.class.getName();
-  private static final boolean HAS_TRANSACTIONS =
-      ClassUtils.isPresent(
-          "org.springframework.transaction.TransactionManager",
-          IdempotencyFilter.class.getClassLoader());
   private static final boolean HAS_MVC =
       ClassUtils.isPresent(
           "org.springframework.web.servlet.DispatcherServlet",
@@ -54,7 +47,6 @@ public final class IdempotencyFilter extends HttpFilter {
   final transient Claimlock client;
   final transient IdempotencyOptions options;
   private final transient CircuitBreaker breaker;
-  private final transient Set<String> warnings = ConcurrentHashMap.newKeySet();
   private transient volatile Router router;
 
   private IdempotencyFilter(Claimlock client, IdempotencyOptions options) {
@@ -104,21 +96,16 @@ public final class IdempotencyFilter extends HttpFilter {
       return;
     }
     try {
-      boolean applies = options.methods.contains(request.getMethod()) && matchesPath(request);
+      boolean hasKey = request.getHeader("Idempotency-Key") != null;
+      boolean applies = options.appliesTo(request.getMethod(), hasKey) && matchesPath(request);
       if (applies && HAS_MVC) {
         router(request).addCorsHeaders(request, response);
       }
       String key = applies ? keyOf(request) : null;
       if (key == null) {
         chain.doFilter(request, response);
-        if (isUnprotectedWrite(request)) {
-          warnOnce(
-              "a PUT or DELETE request with an Idempotency-Key ran unprotected;"
-                  + " add its method to claimlock.http.methods or IdempotencyOptions.methods");
-        }
         return;
       }
-      request.setAttribute(KEY_SEEN, true);
       Object owner = options.scope == null ? null : options.scope.apply(request);
       String scope = options.scope == null ? "" : RequestIdentity.scope(owner);
       if (running == null) {
@@ -132,19 +119,6 @@ public final class IdempotencyFilter extends HttpFilter {
         running.reject();
       }
       Responses.send(response, problem(request, rejection));
-    }
-  }
-
-  private boolean isUnprotectedWrite(HttpServletRequest request) {
-    return (request.getMethod().equals("PUT") || request.getMethod().equals("DELETE"))
-        && request.getHeader("Idempotency-Key") != null
-        && request.getAttribute(KEY_SEEN) == null
-        && matchesPath(request);
-  }
-
-  private void warnOnce(String message) {
-    if (warnings.add(message)) {
-      LOG.log(Level.WARNING, message);
     }
   }
 
@@ -199,10 +173,10 @@ public final class IdempotencyFilter extends HttpFilter {
       String scope,
       String issuer)
       throws IOException, ServletException, Rejection {
-    if (HAS_TRANSACTIONS && TransactionSynchronizationManager.isActualTransactionActive()) {
-      warnOnce(
-          "the idempotency filter runs inside a transaction, so it stores responses"
-              + " before the commit; start the transaction in the handler instead");
+    if (SpringTransaction.isOpen()) {
+      throw Rejection.misconfigured(
+          "the idempotency filter runs inside a transaction, so it would store responses"
+              + " before the commit; put @Transactional on the handler instead");
     }
     var content = new RequestContent(original, options.maxBody);
     var request = content.body == null ? original : new BufferedRequest(original, content.body);

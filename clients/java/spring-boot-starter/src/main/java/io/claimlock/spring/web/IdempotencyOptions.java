@@ -25,9 +25,14 @@ public final class IdempotencyOptions {
     void customize(IdempotencyOptions options);
   }
 
+  private static final Set<String> READS = Set.of("GET", "HEAD", "OPTIONS", "TRACE");
+
   final OnLeaseOver onLeaseOver;
   List<PathPattern> paths = List.of();
-  Set<String> methods = Set.of("POST", "PATCH");
+
+  /** Null unless they are listed. */
+  Set<String> methods;
+
   Function<HttpServletRequest, ?> scope =
       request -> RequestIdentity.user(request.getUserPrincipal());
   boolean isKeyRequired = true;
@@ -58,7 +63,7 @@ public final class IdempotencyOptions {
     return this;
   }
 
-  /** The HTTP methods to protect. Default: POST and PATCH. */
+  /** The HTTP methods to protect. Default: POST, PATCH, and any other write that has a key. */
   public IdempotencyOptions methods(String... methods) {
     this.methods = Set.copyOf(Arrays.stream(methods).map(m -> m.toUpperCase(Locale.ROOT)).toList());
     return this;
@@ -149,5 +154,12 @@ public final class IdempotencyOptions {
   public IdempotencyOptions listener(IdempotencyListener listener) {
     this.listener = listener;
     return this;
+  }
+
+  boolean appliesTo(String method, boolean hasKey) {
+    if (methods != null) {
+      return methods.contains(method);
+    }
+    return hasKey ? !READS.contains(method) : method.equals("POST") || method.equals("PATCH");
   }
 }

@@ -5,6 +5,7 @@ import java.lang.System.Logger.Level;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.Objects;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
@@ -27,7 +28,7 @@ class PathCheck implements SmartInitializingSingleton {
   /** A route without methods accepts all. */
   private record Route(String pattern, List<String> methods) {
     boolean accepts(IdempotencyOptions filter) {
-      return methods.isEmpty() || !Collections.disjoint(methods, filter.methods);
+      return methods.isEmpty() || methods.stream().anyMatch(name -> filter.appliesTo(name, true));
     }
   }
 
@@ -71,7 +72,11 @@ class PathCheck implements SmartInitializingSingleton {
     if (matching(path).stream().anyMatch(this::isProtected)) {
       return;
     }
-    String problem = "the idempotency path " + path + " matches no route for " + filter.methods;
+    String problem =
+        "the idempotency path "
+            + path
+            + " matches no route for "
+            + Objects.toString(filter.methods, "writes");
     String prefix = context.getServletContext().getContextPath();
     if (hasContextPath(path)) {
       List<Route> meant = matching(path.substring(prefix.length()));

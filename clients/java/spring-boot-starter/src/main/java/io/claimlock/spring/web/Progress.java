@@ -1,5 +1,10 @@
 package io.claimlock.spring.web;
 
+import java.lang.reflect.Method;
+import java.util.stream.Stream;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.web.method.HandlerMethod;
+
 /** How close a request has come to the body of its handler. See {@link ProgressConfiguration}. */
 final class Progress {
   enum Stage {
@@ -17,6 +22,35 @@ final class Progress {
   volatile Object handler;
   private Stage stage = Stage.UNSEEN;
   private boolean isFreed;
+
+  /** Unlike {@link Stage#ENTERED}, which is the assumption in case of doubt, this is proof. */
+  private volatile boolean hasStarted;
+
+  void markStarted() {
+    hasStarted = true;
+  }
+
+  /** Reports that Spring MVC calls the handler's bean, which is proof unless that is a proxy. */
+  void markCalled() {
+    if (handler instanceof HandlerMethod method && !AopUtils.isAopProxy(method.getBean())) {
+      markStarted();
+    }
+  }
+
+  /** Whether the body of the controller's method is known to have started. */
+  boolean hasStarted(Throwable handled) {
+    // No hook precedes a method without parameters, but its exception shows where it was thrown.
+    return hasStarted
+        || (handled != null
+            && handler instanceof HandlerMethod method
+            && Stream.of(handled.getStackTrace())
+                .anyMatch(frame -> isIn(method.getMethod(), frame)));
+  }
+
+  private static boolean isIn(Method method, StackTraceElement frame) {
+    return frame.getMethodName().equals(method.getName())
+        && frame.getClassName().equals(method.getDeclaringClass().getName());
+  }
 
   synchronized Stage stage() {
     return stage;

@@ -31,6 +31,7 @@ import org.springframework.web.method.support.HandlerMethodArgumentResolverCompo
 import org.springframework.web.method.support.ModelAndViewContainer;
 import org.springframework.web.servlet.DispatcherServlet;
 import org.springframework.web.servlet.HandlerInterceptor;
+import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
 import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 import org.springframework.web.servlet.handler.MappedInterceptor;
@@ -127,6 +128,10 @@ class ProgressConfiguration implements WebMvcConfigurer {
   private static Object innermost(MethodInvocation call) throws Throwable {
     if (((ProxyMethodInvocation) call).getUserAttribute(PROGRESS) instanceof Progress progress) {
       Assert.state(progress.enter(), "the request has failed and its idempotency key is free");
+      // A scoped proxy's target has advice of its own.
+      if (!AopUtils.isAopProxy(call.getThis())) {
+        progress.markStarted();
+      }
     }
     return call.proceed();
   }
@@ -154,6 +159,15 @@ class ProgressConfiguration implements WebMvcConfigurer {
       }
       return true;
     }
+
+    @Override
+    public void postHandle(
+        HttpServletRequest request, HttpServletResponse unused, Object handler, ModelAndView view) {
+      Execution execution = Execution.CURRENT.get();
+      if (execution != null && handler.equals(execution.progress.handler)) {
+        execution.progress.markCalled();
+      }
+    }
   }
 
   private static final class Arguments extends HandlerMethodArgumentResolverComposite {
@@ -164,10 +178,15 @@ class ProgressConfiguration implements WebMvcConfigurer {
         NativeWebRequest request,
         WebDataBinderFactory binders)
         throws Exception {
+      Progress progress = progressOf(parameter.getMethod());
       try {
-        return super.resolveArgument(parameter, model, request, binders);
+        Object argument = super.resolveArgument(parameter, model, request, binders);
+        if (progress != null
+            && parameter.getParameterIndex() == parameter.getMethod().getParameterCount() - 1) {
+          progress.markCalled();
+        }
+        return argument;
       } catch (Exception e) {
-        Progress progress = progressOf(parameter.getMethod());
         if (progress != null) {
           progress.move(Stage.DISPATCHED, Stage.PREPARING);
         }

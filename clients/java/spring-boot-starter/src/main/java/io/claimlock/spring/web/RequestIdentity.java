@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.common.base.CharMatcher;
 import com.google.common.hash.Hashing;
+import io.claimlock.Names;
 import jakarta.servlet.http.HttpServletRequest;
 import java.math.BigInteger;
 import java.security.Principal;
@@ -35,13 +36,6 @@ final class RequestIdentity {
       Pattern.compile(STRING + "(?:; *+[a-z*][a-z0-9_.*-]*+(?:=(?:" + BARE_ITEM + "))?)*+");
 
   private static final String HASHED = "utf8-sha256:";
-
-  /** What a missing user or a whole user object looks like as a string, in any language. */
-  private static final Pattern PLACEHOLDER =
-      Pattern.compile(
-          "^(None|null|undefined|NaN|<nil>|[Aa]nonymousUser|Optional\\.empty)$"
-              + "|\\[object [^\\[\\]]+]|<[^<]* at 0x\\p{XDigit}+>"
-              + "|^(?:[a-z]\\w*+\\.){2,}+[A-Z][\\w$]*+@[0-9a-f]{1,8}$");
 
   private static final boolean HAS_SECURITY =
       ClassUtils.isPresent(
@@ -95,7 +89,7 @@ final class RequestIdentity {
     }
     if (!(user instanceof String text)
         || text.isBlank()
-        || PLACEHOLDER.matcher(text).find()
+        || Names.isPlaceholder(text)
         || !UTF_8.newEncoder().canEncode(text)) {
       throw Rejection.misconfigured(
           "the request has no user ID to scope its key by: require authentication for this path"

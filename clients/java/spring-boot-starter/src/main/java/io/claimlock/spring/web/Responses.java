@@ -3,6 +3,7 @@ package io.claimlock.spring.web;
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
 
 import com.google.protobuf.ByteString;
+import io.claimlock.CredentialHeaders;
 import io.claimlock.v1.Header;
 import io.claimlock.v1.StoredResponse;
 import jakarta.servlet.http.HttpServletResponse;
@@ -29,6 +30,7 @@ final class Responses {
   private static final Set<String> NOT_STORED =
       Set.of(
           Issuer.HEADER,
+          "claimlock-host-sha256",
           "connection",
           "content-length",
           "date",
@@ -37,7 +39,6 @@ final class Responses {
           "proxy-authenticate",
           "proxy-authorization",
           "proxy-connection",
-          "set-cookie",
           "te",
           "trailer",
           "transfer-encoding",
@@ -73,13 +74,15 @@ final class Responses {
         .build();
   }
 
-  /** Drops the headers that belong to one connection or one response. */
+  /** Drops the headers that belong to one connection, response or caller. */
   static StoredResponse toStored(int status, Map<String, List<String>> headers, ByteString body) {
     List<String> hopByHop = tokens(headers.get("Connection"));
     var stored = StoredResponse.newBuilder().setStatus(status).setBody(body);
     headers.forEach((name, values) -> {
       String lower = name.toLowerCase(Locale.ROOT);
-      if (!NOT_STORED.contains(lower) && !hopByHop.contains(lower)) {
+      if (!NOT_STORED.contains(lower)
+          && !CredentialHeaders.contains(lower)
+          && !hopByHop.contains(lower)) {
         values.forEach(value -> stored.addHeaders(header(name, value)));
       }
     });

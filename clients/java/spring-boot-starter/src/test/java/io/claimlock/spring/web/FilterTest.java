@@ -14,6 +14,7 @@ import io.claimlock.ClaimOptions;
 import io.claimlock.Claimlock;
 import io.claimlock.LockHeldException;
 import io.claimlock.LockOptions;
+import io.claimlock.OnLeaseOver;
 import io.claimlock.TestServer;
 import io.claimlock.spring.Locked;
 import io.claimlock.spring.SettingsCustomizer;
@@ -45,13 +46,17 @@ import org.junit.jupiter.api.extension.AfterEachCallback;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.aop.Advisor;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.support.NameMatchMethodPointcutAdvisor;
 import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
+import org.springframework.context.annotation.Role;
 import org.springframework.http.HttpStatus;
 import org.springframework.http.ResponseEntity;
 import org.springframework.security.access.AccessDeniedException;
@@ -68,14 +73,17 @@ import org.springframework.security.oauth2.server.resource.authentication.JwtAut
 import org.springframework.security.web.SecurityFilterChain;
 import org.springframework.web.bind.MissingServletRequestParameterException;
 import org.springframework.web.bind.annotation.ExceptionHandler;
+import org.springframework.web.bind.annotation.ModelAttribute;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.ResponseStatus;
 import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.server.ResponseStatusException;
 import org.springframework.web.servlet.HandlerInterceptor;
 import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
 import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
+import org.springframework.web.servlet.handler.MappedInterceptor;
 
 /** When the filter frees a key, and who receives a replay. */
 @Timeout(60)
@@ -128,6 +136,32 @@ class FilterTest {
         var standard = options.scope;
         options.scope(r -> r.getParameter("as") == null ? standard.apply(r) : r.getParameter("as"));
       };
+    }
+
+    @Bean
+    MappedInterceptor limitingInterceptor() {
+      return new MappedInterceptor(
+          null,
+          new HandlerInterceptor() {
+            @Override
+            public boolean preHandle(
+                HttpServletRequest in, HttpServletResponse out, Object handler) {
+              limit("interceptor", in.getParameter("limit"));
+              return true;
+            }
+          });
+    }
+
+    /** Returns a fallback, as Resilience4j can. */
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static Advisor limitingAdvice() {
+      MethodInterceptor limiter =
+          call ->
+              call.getArguments()[0] == null ? call.proceed() : ResponseEntity.status(429).build();
+      var advisor = new NameMatchMethodPointcutAdvisor(limiter);
+      advisor.setMappedName("providerAdvised");
+      return advisor;
     }
 
     @Bean
@@ -188,6 +222,11 @@ class FilterTest {
       throw new AccessDeniedException("after the charge");
     }
 
+    @PostMapping("/provider-advised")
+    public ResponseEntity<Void> providerAdvised(@RequestParam(required = false) String limit) {
+      return ResponseEntity.status(429).build();
+    }
+
     @PostMapping("/busy")
     @Locked("busy")
     public void busy() {}
@@ -206,6 +245,27 @@ class FilterTest {
       return ResponseEntity.status(status).header("Location", "/plain/?status=" + status).build();
     }
 
+    @ModelAttribute
+    void limitInModel(HttpServletRequest request) {
+      limit("model", request.getParameter("limit"));
+    }
+
+    @PostMapping("/provider-returns")
+    @ResponseStatus(HttpStatus.TOO_MANY_REQUESTS)
+    void providerReturns() {}
+
+    @PostMapping("/provider-throws")
+    void providerThrows() {
+      throw new ResponseStatusException(HttpStatus.TOO_MANY_REQUESTS);
+    }
+
+    @PostMapping("/provider-stackless")
+    void providerStackless(@RequestParam int a) {
+      var failure = new ResponseStatusException(HttpStatus.TOO_MANY_REQUESTS);
+      failure.setStackTrace(new StackTraceElement[0]);
+      throw failure;
+    }
+
     @PostMapping("/nested")
     void nested() {
       advised.denied();
@@ -219,6 +279,12 @@ class FilterTest {
     @ExceptionHandler(MissingServletRequestParameterException.class)
     @ResponseStatus(HttpStatus.INTERNAL_SERVER_ERROR)
     void onMissing() {}
+  }
+
+  private static void limit(String layer, String requested) {
+    if (layer.equals(requested)) {
+      throw new ResponseStatusException(HttpStatus.TOO_MANY_REQUESTS);
+    }
   }
 
   private static TestServer server;
@@ -261,7 +327,11 @@ class FilterTest {
 
   private Object claim(String path) {
     return client.claim(
-        ClaimOptions.key(key).scope("anna").operation("POST " + path).body(new byte[0]));
+        ClaimOptions.key(key)
+            .onLeaseOver(OnLeaseOver.TAKE_OVER)
+            .scope("anna")
+            .operation("POST " + path)
+            .body(new byte[0]));
   }
 
   @ParameterizedTest
@@ -278,7 +348,16 @@ class FilterTest {
     "/plain?status=x, 400, Replay",
     "/plain?status=307, 307, Replay",
     "/plain?status=308, 308, Replay",
-    "/intercepted?moved, 308, Claim"
+    "/intercepted?moved, 308, Claim",
+    "/plain?status=401, 401, Uncertain",
+    "/plain?status=429, 429, Uncertain",
+    "/provider-returns, 429, Uncertain",
+    "/provider-throws, 429, Uncertain",
+    "/provider-stackless?a=1, 429, Uncertain",
+    "/provider-advised, 429, Uncertain",
+    "/provider-returns?limit=interceptor, 429, Claim",
+    "/provider-throws?limit=model, 429, Claim",
+    "/provider-advised?limit=advice, 429, Claim"
   })
   void freesOnlyIfNotEntered(String path, int status, String next) throws Exception {
     assertThat(post(path, "jwt.a").statusCode()).isEqualTo(status);
