@@ -78,6 +78,8 @@ type Lock struct {
 	shared bool
 	ctx    context.Context
 	disown context.CancelCauseFunc // With a fixed lease: cancels ctx, but not the context of WithLock's work.
+
+	hasDefaultDelay bool
 }
 
 // A lockUse says on whose behalf a lock is acquired. The zero value is a caller that manages the lock itself.
@@ -164,7 +166,7 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 	if options.Shared {
 		request.Mode = pb.LockMode_LOCK_MODE_SHARED
 	}
-	l := &Lock{Token: request.LockToken, shared: options.Shared}
+	l := &Lock{Token: request.LockToken, shared: options.Shared, hasDefaultDelay: request.DefaultLockDelay != nil}
 	ref := &pb.LockRef{Resource: request.Resource, LockToken: l.Token}
 	release := func(ctx context.Context) error {
 		_, err := l.release(ctx)
@@ -323,7 +325,10 @@ func (l *Lock) renew(ctx context.Context, lease time.Duration) error {
 
 func (l *Lock) sendRenewal(ctx context.Context, lease time.Duration) (time.Time, *pb.RenewLockResponse, error) {
 	c, ref := l.lease.client, l.lease.ref.GetLock()
-	request := &pb.RenewLockRequest{Tenant: l.lease.ref.Tenant, Resource: ref.Resource, LockToken: ref.LockToken, Lease: optionalDuration(lease)}
+	request := &pb.RenewLockRequest{
+		Tenant: l.lease.ref.Tenant, Resource: ref.Resource, LockToken: ref.LockToken,
+		Lease: optionalDuration(lease), HasDefaultLockDelay: l.hasDefaultDelay,
+	}
 	var response pb.RenewLockResponse
 	sent, err := c.call(ctx, pb.CoordinationService_RenewLock_FullMethodName, request, &response)
 	return sent, &response, err

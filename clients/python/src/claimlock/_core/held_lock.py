@@ -85,6 +85,7 @@ class LockCore(Held):
         )
         if lease is not None:
             message.lease.CopyFrom(wire.to_wire(lease))
+            message.has_default_lock_delay = self._message.HasField("default_lock_delay")
         elif self._message.HasField("lease"):
             message.lease.CopyFrom(self._message.lease)
         response: pb.RenewLockResponse = await self._connection.call("RenewLock", message, deadline=deadline)
