@@ -51,7 +51,7 @@ export class Checkout {
     private readonly mailer: Mailer,
     private readonly timing = { delay: 60_000, lease: 30_000 },
   ) {
-    const options = { delay: timing.delay, strict: true, parseStored: paymentId };
+    const options = { delay: timing.delay, parseStored: paymentId };
     this.fulfilment = new Resumable("fulfil", (steps, id: string) => this.fulfil(steps, id), options);
   }
 

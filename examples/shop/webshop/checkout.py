@@ -68,7 +68,7 @@ class Checkout:
     ) -> None:
         self.client, self.provider, self.mailer = client, provider, mailer
         self.delay, self.lease = timedelta(seconds=delay), lease
-        self.fulfilment: Resumable[str, None] = Resumable("fulfil", self.fulfil, delay=delay, strict=True)
+        self.fulfilment: Resumable[str, None] = Resumable("fulfil", self.fulfil, delay=delay)
 
     def start(self, buyer: str, cart: str, quote: Quote) -> Payment:
         """Returns the cart's payment. Show its quote, which is an earlier one if that could not be cancelled.
