@@ -8,12 +8,3 @@ export function warnOnce(message: string): void {
     process.emitWarning(message, "ClaimlockWarning");
   }
 }
-
-/** Reports misspelt options. It does not throw, because a correct program may pass an object with further properties. */
-export function warnOfUnknown(subject: string, options: object, known: readonly string[]): void {
-  for (const name of Object.keys(options)) {
-    if (!known.includes(name)) {
-      warnOnce(`unknown ${subject} option ${JSON.stringify(name)} is ignored: check its spelling`);
-    }
-  }
-}
