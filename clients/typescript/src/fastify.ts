@@ -59,9 +59,14 @@ export type IdempotencyPluginOptions = IdempotencyOverrides<FastifyRequest> & {
 /** Each request's content, read before Fastify parses the body. */
 const contents = new WeakMap<FastifyRequest, Content>();
 
+/** Another registration of the plugin may wrap a handler again. */
+const wrappers = new WeakSet<RouteHandlerMethod>();
+
 const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { global = true, ...defaults }, done) => {
   const optionsOf = ({ config: { idempotency: mark } = {} }: Route) =>
-    mark ? routeOptions<FastifyRequest>(defaults, mark === true ? {} : mark) : mergeOptions<FastifyRequest>(defaults, {});
+    mark
+      ? routeOptions<FastifyRequest>(defaults, mark === true ? {} : mark)
+      : mergeOptions<FastifyRequest>(defaults, {});
   // Routes may supply the scope and the policy.
   const readPartial = (options: object) =>
     readOptions(mergeOptions({ shared: true, onLeaseOver: "takeOver" }, { ...options, shared: undefined }));
@@ -101,7 +106,7 @@ function protectRoute(route: Route, methods: readonly string[], options: Idempot
   // Appended last, so that the route's authentication hooks run first.
   route.preParsing = [...toArray(route.preParsing), readAheadHook(guard)];
   route.preHandler = [...toArray(route.preHandler), claimHook(guard)];
-  route.handler = wrapHandler(route.handler);
+  route.handler = wrapHandler(route.handler, isOwnHandler(route));
 }
 
 function readAheadHook(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler {
@@ -163,11 +168,16 @@ function claimHook(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
   };
 }
 
+/** False for a function that only forwards its arguments, and for NestJS's pipeline, whose guards have yet to run. */
+function isOwnHandler({ handler, config }: Route): boolean {
+  const isWrapper = wrappers.has(handler) || handler.length > 2 || /^[^(]*\(\s*\.\.\./.test(String(handler));
+  return !isWrapper && !Object.getOwnPropertySymbols(config ?? {}).some((key) => key.description?.startsWith("nest."));
+}
+
 /** Records a handler's errors before an error handler turns them into responses. */
-function wrapHandler(handler: RouteHandlerMethod): RouteHandlerMethod {
+function wrapHandler(handler: RouteHandlerMethod, isBody: boolean): RouteHandlerMethod {
   const wrapper: RouteHandlerMethod = function (this: FastifyInstance, request, reply) {
-    // With a third parameter, `next`, it is another framework's pipeline, such as NestJS's, whose guards have yet to run.
-    if (handler.length < 3) {
+    if (isBody) {
       executionOf(request.raw)?.enterBody();
     }
     const failed = (error: unknown): never => {
@@ -185,8 +195,8 @@ function wrapHandler(handler: RouteHandlerMethod): RouteHandlerMethod {
       return failed(error);
     }
   };
-  // Another registration of the plugin may wrap it again.
-  return Object.defineProperty(wrapper, "length", { value: handler.length });
+  wrappers.add(wrapper);
+  return wrapper;
 }
 
 function toArray<T>(hooks: T | T[] | null | undefined): T[] {

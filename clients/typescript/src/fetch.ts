@@ -76,7 +76,9 @@ export function honoIdempotency<C extends HonoContext, T = unknown>(
       return await next();
     }
     if (hasTimeout(routes)) {
-      throw new BadOptions("a retry could run beside a handler that has timed out: mount timeout before honoIdempotency");
+      throw new BadOptions(
+        "a retry could run beside a handler that has timed out: mount timeout before honoIdempotency",
+      );
     }
     const response = await protectFetch(guard, {
       request: context,

@@ -79,7 +79,9 @@ async function functions() {
     if (RECORD) throw new Error("interrupted");
     return sql.begin((tx) => steps.once(tx, "order", () => ({ cents, item: order.item })));
   }
-  const checkout = new Resumable("stored-typescript", work, { delay: 3_600_000, giveUpAfter: 48 * 3_600_000 });
+  // A function that began without `parseStored` must finish under the default.
+  const options = { delay: 3_600_000, giveUpAfter: 48 * 3_600_000, strict: RECORD ? false : undefined };
+  const checkout = new Resumable("stored-typescript", work, options);
   const run = () =>
     client.idempotent({ key: "stored", onLeaseOver }, (claim) => checkout.run(claim, sql, { cents: 7, item: "thé" }));
   if (RECORD) {

@@ -104,7 +104,12 @@ export class Resumable<Input, Result> {
       delay,
       options: { strict, parseStored: options.parseStored },
       decodeInput: (result, beganStrict) =>
-        restore({ result, types: null }, `input of ${JSON.stringify(name)}`, options, ruleOf(strict, beganStrict)) as never,
+        restore(
+          { result, types: null },
+          `input of ${JSON.stringify(name)}`,
+          options,
+          ruleOf(strict, beganStrict),
+        ) as never,
       resumeTaken: (source, taken) => this.#resumeTaken(source, taken),
     };
   }
@@ -240,7 +245,12 @@ export class Resumable<Input, Result> {
   }
 
   #result(stored: Replay): Result {
-    return restore<Result>(stored, `result of ${JSON.stringify(this.name)}`, undefined, ruleOf(this[INTERNALS].options.strict));
+    return restore<Result>(
+      stored,
+      `result of ${JSON.stringify(this.name)}`,
+      undefined,
+      ruleOf(this[INTERNALS].options.strict),
+    );
   }
 
   #describe({ id }: StepArguments): string {

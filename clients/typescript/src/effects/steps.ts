@@ -81,7 +81,9 @@ export class StepRunner implements Steps {
   /** Makes each `once` whose transaction is still open unresolved, because it could yet roll back. */
   async checkTransactions(): Promise<void> {
     const checks = Array.from(this.#transactions, async ([name, isOpen]) => {
-      if (await isOpen()) {
+      const wasOpen = await isOpen();
+      this.#transactions.delete(name);
+      if (wasOpen) {
         const error = invalid(
           "transaction",
           `that of step ${JSON.stringify(name)} is still open, and could roll back after the result was stored. Commit before ` +
@@ -91,7 +93,6 @@ export class StepRunner implements Steps {
       }
     });
     await Promise.all(checks);
-    this.#transactions.clear();
   }
 
   /** `cause` is the error, if any, with which the work has ended. */
@@ -241,7 +242,13 @@ export class StepRunner implements Steps {
     }
   }
 
-  async #run<T>(step: Step, invocation: Invocation, tries: number, call: ExternalCall<T>, isResend: boolean): Promise<T> {
+  async #run<T>(
+    step: Step,
+    invocation: Invocation,
+    tries: number,
+    call: ExternalCall<T>,
+    isResend: boolean,
+  ): Promise<T> {
     const unsent = async (error: unknown): Promise<never> => {
       await invocation.markUnsent(tries).catch((failure) => Promise.reject(this.#pending(step, failure)));
       this.#resolve(step);
@@ -358,7 +365,14 @@ export function checkCall(call: ExternalCall<unknown>): void {
   checkWork(call.run);
   // The other members of a class's instance are its own state. The test also holds for another realm's objects, as under Jest.
   if (Object.getPrototypeOf(Object.getPrototypeOf(call) ?? call) === null) {
-    checkOptions("callOnce", call, ["run", "recover", "parseStored", "resendWithin", "rerunAfter", "starvationTimeout"]);
+    checkOptions("callOnce", call, [
+      "run",
+      "recover",
+      "parseStored",
+      "resendWithin",
+      "rerunAfter",
+      "starvationTimeout",
+    ]);
   }
   // The rules of `claimlock_intend`, so that a rehearsal finds a mistake before a later step does.
   const { resendWithin: window, rerunAfter } = call;

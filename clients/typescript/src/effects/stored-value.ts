@@ -94,7 +94,10 @@ function absent(stored: unknown, parse: (value: unknown) => unknown): string | u
       }
       return name in target;
     };
-    return new Proxy(Object(value), { has, get: (target, name) => (has(target, name) ? watch(target[name]) : undefined) });
+    return new Proxy(Object(value), {
+      has,
+      get: (target, name) => (has(target, name) ? watch(target[name]) : undefined),
+    });
   };
   try {
     parse(watch(stored));

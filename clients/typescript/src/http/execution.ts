@@ -41,7 +41,7 @@ export class Execution<R> {
   readonly #guard: Guard<R>;
   readonly #keyed: KeyedRequest<R>;
   /** A mocked client's claim lacks the internal members. */
-  readonly #claim: Claim & Partial<Pick<HeldClaim, "unresolved" | "onPending" | "runFunction">>;
+  readonly #claim: Claim & Partial<Pick<HeldClaim, "unresolved" | "onPending" | "runFunction" | "checkTransactions">>;
   readonly #acceptEncoding: readonly string[];
   readonly #url: string;
   readonly #routers: IncomingRequest["isRouted"][];
@@ -281,6 +281,8 @@ export class Execution<R> {
       await this.#abandon(this.#effect, reason);
       return "send";
     }
+    // Before any `await`, after which a handler that responds within its transaction may already be rolling back.
+    await this.#claim.checkTransactions?.();
     const record = await this.#record(response);
     try {
       await this.#complete(this.#claim, record);

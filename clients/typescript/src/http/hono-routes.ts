@@ -40,7 +40,9 @@ export function isOnRoute(routes: readonly Route[]): boolean {
   const [own] = routes;
   // A catch-all handler may be this middleware's route, or a fallback for the whole application.
   const isCatchAll = own?.method === "ALL" && own.path.endsWith("*");
-  return !isCatchAll && routes.some((route) => route.method === own?.method && route.path === own.path && isHandler(route));
+  return (
+    !isCatchAll && routes.some((route) => route.method === own?.method && route.path === own.path && isHandler(route))
+  );
 }
 
 interface RoutedRequest {

@@ -374,9 +374,14 @@ export class HeldClaim implements Claim {
     return this.#abandonedWith ?? this.#runner?.unresolved(cause);
   }
 
+  /** Prevents completion if the transaction of a `once` is open at this moment. */
+  checkTransactions(): Promise<void> | undefined {
+    return this.#runner?.checkTransactions();
+  }
+
   async complete(response?: StoredResponse, options: CompleteOptions = {}): Promise<void> {
-    if (this.#runner?.hasTransactions) {
-      await this.#runner.checkTransactions();
+    while (this.#runner?.hasTransactions) {
+      await this.checkTransactions();
     }
     const unresolved = this.unresolved();
     if (unresolved !== undefined) {

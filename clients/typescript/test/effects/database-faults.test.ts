@@ -33,7 +33,7 @@ process.on("warning", ({ message }) => warnings.push(message));
 const warningsFor = (reference: string) => warnings.filter((message) => message.includes(reference));
 const statementIn = (text: string) => /SELECT claimlock_resolve_unsent\(.*?\);/.exec(text)?.[0] ?? assert.fail(text);
 
-const pays = { run: () => "paid", recover: () => NOT_FOUND };
+const pays = { run: () => "paid", recover: () => NOT_FOUND, parseStored: String };
 const count = async (table: string, key: string) =>
   (await pool.query(`SELECT FROM claimlock_${table} WHERE key = $1`, [key])).rowCount;
 const disconnected = () => Object.assign(new Error("write EPIPE"), { code: "EPIPE" });

@@ -10,7 +10,7 @@ import postgresJs, { type TransactionSql } from "postgres";
 import { Sequelize } from "sequelize";
 import { DataSource } from "typeorm";
 import { transaction } from "../../conformance/transaction.js";
-import type { SqlExecutor } from "../../src/effects.js";
+import type { Database, SqlExecutor } from "../../src/effects.js";
 import { gate, world } from "../web/support.js";
 import { recipe } from "./recipes.js";
 import { claimed, executor, never, postgres, testDriver } from "./support.js";
@@ -100,6 +100,37 @@ testExecutor("Sequelize", sequelizeExecutor(sequelize), (work) =>
     work(sequelizeExecutor(sequelize, transaction), (statement) => sequelize.query(statement, { transaction })),
   ),
 );
+
+test("a savepoint's end does not end the transaction", async () => {
+  type Work = (nested: Database) => Promise<unknown>;
+  const nest: ((work: Work, after: () => Promise<void>) => Promise<unknown>)[] = [
+    (work, after) => js.begin((tx) => tx.savepoint(work).then(after)),
+    (work, after) => db.transaction((tx) => tx.transaction(work).then(after)),
+    (work, after) => jsDb.transaction((tx) => tx.transaction(work).then(after)),
+    (work, after) => knexDb.transaction((tx) => tx.transaction((inner) => work(knexExecutor(inner))).then(after)),
+  ];
+  for (const inSavepoint of nest) {
+    const claim = await claimed(w.client);
+    await inSavepoint(
+      (nested) => claim.once(nested, "order", () => 1),
+      () => assert.rejects(claim.complete(), /still open/),
+    );
+  }
+});
+
+test("an executor on another driver is asked whether its transaction is open", async () => {
+  using reserved = await js.reserve();
+  const other: SqlExecutor = {
+    queryText: async (text, values) => (await reserved.unsafe(text, [...values]).values())[0]?.[0],
+  };
+  const [early, late] = [await claimed(w.client), await claimed(w.client)];
+  await reserved`BEGIN`;
+  await early.once(other, "order", () => 1);
+  await late.once(other, "order", () => 1);
+  await assert.rejects(early.complete(), /still open/);
+  await reserved`COMMIT`;
+  await late.complete();
+});
 
 test("control: without once, Drizzle commits a write after the rollback", async () => {
   const rolledBack = gate();

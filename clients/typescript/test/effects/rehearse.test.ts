@@ -13,7 +13,7 @@ const big = "x".repeat(65_535);
 const play = (work: Work, options?: RehearsalOptions) => rehearse(new Resumable("f", work), null, options);
 const write = (steps: ResumableSteps, name: string, work = (): unknown => 1) => steps.once(db, name, work);
 const call = (steps: ResumableSteps, name: string, run = (): unknown => 1, recover = (): unknown => 1) =>
-  steps.callOnce(db, name, { run, recover });
+  steps.callOnce(db, name, { run, recover, parseStored: (stored) => stored });
 
 for (const [interrupt, expected] of [
   [true, "start start charge start find start order stock start mail start inbox end start end"],
@@ -44,7 +44,12 @@ for (const option of ["resendWithin", "rerunAfter"]) {
   test(`${option}: rehearse resends a later call that is not found, but not the first`, async () => {
     const sent: string[] = [];
     const mail: Work = (steps) =>
-      steps.callOnce(db, "mail", { run: (it) => sent.push(it), recover: () => NOT_FOUND, [option]: 60_000 });
+      steps.callOnce(db, "mail", {
+        run: (it) => sent.push(it),
+        recover: () => NOT_FOUND,
+        parseStored: Number,
+        [option]: 60_000,
+      });
     await play((steps) => write(steps, "order").then(() => mail(steps)));
     assert.deepEqual(sent, [sent[0], sent[0]]);
     await assert.rejects(play(mail), { message: /did not find/ });

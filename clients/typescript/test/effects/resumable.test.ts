@@ -13,7 +13,7 @@ import { claimed, executor, makeDue, never, postgres, timesOut } from "./support
 const { url, pool } = await postgres();
 const w = world();
 const define = (work: (steps: ResumableSteps) => unknown) => new Resumable<unknown, unknown>(unique("f"), work);
-const pays = { run: () => "paid", recover: () => NOT_FOUND };
+const pays = { run: () => "paid", recover: () => NOT_FOUND, parseStored: String };
 const isRecovered = { ...timesOut, recover: () => "paid" };
 
 async function leavePending(resumable: Resumable<unknown, unknown>): Promise<void> {
@@ -92,6 +92,12 @@ test("bad arguments are refused", async () => {
     database: () => new Resumer({ queryText: never }, [define(never)]),
     functions: () => new Resumer(pool, []),
     concurrency: () => new Resumer(pool, [define(never)], { concurrency: 0 }),
+    dely: () => new Resumable("f", never, { dely: 1 } as never),
+    limt: () => define(never).resume(pool, { limt: 1 } as never),
+    stopTimout: () => new Resumer(pool, [define(never)], { stopTimout: 1 } as never),
+    parse: async () => (await claimed(w.client)).once(pool, "a", never, { parse: never } as never),
+    resendWithn: async () => (await claimed(w.client)).callOnce(pool, "a", { ...pays, resendWithn: 1 } as never),
+    idleTimout: () => w.client.withLock(unique("l"), {}, (lock) => lock.fence(pool, { idleTimout: 1 } as never)),
     input: async () => define(never).run(await claimed(w.client), pool, { id: 1n }),
   };
   for (const [field, use] of Object.entries(uses)) {
@@ -123,7 +129,7 @@ for (const [change, stored, parse, lost] of changes) {
       const work = (steps: ResumableSteps) =>
         steps.callOnce<unknown>(pool, "charge", { ...pays, parseStored: place === "result" ? parse : same });
       const { mock } = t.mock.method(process, "emitWarning", () => {});
-      for (const strict of lost ? [true, false] : [true]) {
+      for (const strict of lost ? [true, undefined, false] : [undefined]) {
         mock.resetCalls();
         await pool.query("UPDATE claimlock_resumables SET due_at = '-infinity' WHERE name = $1", [name]);
         const checkout = new Resumable<unknown, unknown>(name, work, {
@@ -132,7 +138,7 @@ for (const [change, stored, parse, lost] of changes) {
         });
         const { failed } = await checkout.resume(pool);
         const named = /member \\"(.*?)\\"/.exec(JSON.stringify(mock.calls[0]?.arguments) ?? "")?.[1];
-        assert.deepEqual([failed, named], [Number(strict && lost !== undefined), lost]);
+        assert.deepEqual([failed, named], [Number(strict !== false && lost !== undefined), lost]);
       }
     });
   }
@@ -150,7 +156,7 @@ for (const [subject, strict, result, parsing, warnings] of [
   test(`${warnings} warnings for ${subject} in two steps`, async (t) => {
     const [charge, order] = [unique("charge"), unique("order")];
     const work = async (steps: ResumableSteps) => {
-      await steps.callOnce<unknown>(pool, charge, { ...pays, run: () => result, ...parsing });
+      await steps.callOnce<unknown>(pool, charge, { ...pays, run: () => result, parseStored: undefined, ...parsing });
       await transaction(pool, (tx) => steps.once(tx, order, (): unknown => result, parsing));
       return paid;
     };
@@ -183,7 +189,7 @@ test("an asynchronous parseStored is refused", async () => {
 });
 
 test("a call's own parse method is not given its result", async () => {
-  const call = { ...pays, parse: never };
+  const call = Object.assign(new (class Call {})(), pays, { parse: never });
   assert.equal(await (await claimed(w.client)).callOnce(pool, "charge", call), "paid");
 });
 

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import type { PoolClient } from "pg";
 import { transaction } from "../../conformance/transaction.js";
 import { fence } from "../../src/effects/fence.js";
 import { type StepContext, StepRunner } from "../../src/effects/steps.js";
@@ -42,6 +43,34 @@ for (const [name, adapter] of Object.entries(adapters)) {
     });
   }
 }
+
+for (const [name, adapter] of Object.entries(adapters)) {
+  test(`${name}: a response is not stored before the commit`, async (t) => {
+    const tx = await pool.connect();
+    t.after(() => tx.release(true));
+    await tx.query("BEGIN");
+    const errors: unknown[] = [];
+    const handler: Handler = async (claim) => new Response(await requireClaim(claim).once(tx, "order", () => "placed"));
+    const onStoreError = ({ error }: { error?: unknown }) => errors.push(error);
+    const post = await listen(t, await adapter(handler, { ...options(), onLeaseOver: "markUncertain", onStoreError }));
+    assert.deepEqual([kindOf(await post()), kindOf(await post()), errors.length], ["in-flight", "uncertain", 1]);
+    assert.match(String(errors), /still open/);
+  });
+}
+
+test("a transaction that has ended allows completion", async () => {
+  for (const end of [(tx: PoolClient) => tx.query("COMMIT AND CHAIN"), (tx: PoolClient) => tx.query("ROLLBACK")]) {
+    const claim = await claimed(w.client);
+    await transaction(pool, async (tx) => {
+      await claim.once(tx, "order", () => 1);
+      await end(tx);
+      await claim.complete();
+    });
+  }
+  const claim = await claimed(w.client);
+  await assert.rejects(transaction(pool, (tx) => claim.once(tx, "order", () => 1).then(timesOut.run)));
+  await claim.complete();
+});
 
 const pending = (claim: Claim) => claim.callOnce(pool, "charge", timesOut);
 const running = (claim: Claim, run: () => unknown) => claim.callOnce(pool, "charge", { run, recover: never });

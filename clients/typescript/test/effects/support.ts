@@ -5,8 +5,10 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, test } from "node:test";
 import { inspect } from "node:util";
+import express from "express";
 import pg from "pg";
-import { type Database, NOT_FOUND, Resumable, type SqlExecutor } from "../../src/effects.js";
+import { type Database, NOT_FOUND, Resumable, requireClaim, type SqlExecutor } from "../../src/effects.js";
+import { idempotency } from "../../src/express.js";
 import {
   CallPending,
   type Claim,
@@ -17,10 +19,15 @@ import {
   Mismatch,
 } from "../../src/index.js";
 import { PACKAGE, unique } from "../support.js";
-import { gate } from "../web/support.js";
+import { listen } from "../web/adapters.js";
+import { gate, kindOf } from "../web/support.js";
 
 export const never = () => assert.fail("this callback must not run");
-export const timesOut = { run: () => Promise.reject(new Error("timeout")), recover: () => NOT_FOUND };
+export const timesOut = {
+  run: () => Promise.reject(new Error("timeout")),
+  recover: () => NOT_FOUND,
+  parseStored: String,
+};
 
 export const executor = (database: pg.Pool | pg.PoolClient): SqlExecutor => ({
   isPool: database instanceof pg.Pool,
@@ -99,6 +106,37 @@ export function testDriver<D extends Database>(
     assert.equal(await count(claim.key), 0);
     await transaction((tx) => order(claim, tx));
     assert.equal(await count(claim.key), 1);
+  });
+
+  test(`${name}: no result while the transaction is open`, async () => {
+    const request = { key: unique("key"), json: 1, onLeaseOver: "takeOver" } as const;
+    const outside = transaction(async (tx) => {
+      const placing = w.client.idempotent(request, (claim) => order(claim, tx));
+      await assert.rejects(placing, { kind: "INVALID", message: /step "order" is still open/ });
+      return timesOut.run();
+    });
+    await assert.rejects(outside, /timeout/);
+    const retry = await claimed(w.client, request.key);
+    assert.deepEqual(await transaction((tx) => order(retry, tx)), { attempt: 2 });
+    // The pool gives the same connection to another request.
+    await transaction(async (tx) => {
+      await execute(tx, "INSERT INTO orders VALUES ('other')");
+      await retry.complete();
+    });
+    assert.equal(await count(request.key), 1);
+  });
+
+  test(`${name}: no stored response from within a transaction that then fails`, async (t) => {
+    const once = idempotency({ client: w.client, shared: true, onLeaseOver: "markUncertain", onStoreError() {} });
+    const app = express().post("/", once, async (req, res) => {
+      const placing = transaction(async (tx) => {
+        res.json(await requireClaim(req.idempotency).once(tx, "order", () => "placed"));
+        throw new Error("out of stock");
+      });
+      await placing.catch(() => {});
+    });
+    const post = await listen(t, app);
+    assert.deepEqual([kindOf(await post()), kindOf(await post())], ["in-flight", "uncertain"]);
   });
 
   for (const moment of ["during", "after"]) {
@@ -197,13 +235,17 @@ export function testDriver<D extends Database>(
   });
 
   test(`${name}: a resumer finishes a function`, async () => {
-    const checkout = new Resumable(unique("checkout"), async (steps, input: { note: string }) => {
-      await steps.callOnce<string>(autocommit, "charge", { ...timesOut, recover: () => "paid" });
-      await transaction((tx) =>
-        steps.once(tx, "order", async () => void (await execute(tx, `INSERT INTO orders VALUES ('${steps.key}')`))),
-      );
-      return new Set([input.note]);
-    });
+    const checkout = new Resumable(
+      unique("checkout"),
+      async (steps, input: { note: string }) => {
+        await steps.callOnce<string>(autocommit, "charge", { ...timesOut, recover: () => "paid" });
+        await transaction((tx) =>
+          steps.once(tx, "order", async () => void (await execute(tx, `INSERT INTO orders VALUES ('${steps.key}')`))),
+        );
+        return new Set([input.note]);
+      },
+      { parseStored: ({ note }: { note: string }) => ({ note }) },
+    );
     const first = await claimed(w.client);
     await assert.rejects(checkout.run(first, autocommit, { note: '27" \\n' }), CallPending);
     await assert.rejects(first.complete(), CallPending);

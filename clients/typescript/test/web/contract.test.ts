@@ -3,7 +3,7 @@ import { randomUUID } from "node:crypto";
 import { describe, test } from "node:test";
 import { gzipSync } from "node:zlib";
 import express from "express";
-import Fastify, { type FastifyReply, type FastifyRequest } from "fastify";
+import Fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from "fastify";
 import { Hono } from "hono";
 import serverless from "serverless-http";
 import { idempotency } from "../../src/express.js";
@@ -87,9 +87,11 @@ for (const [name, adapter] of Object.entries(adapters)) {
     });
 
     test("when a refusal frees the key", async (t) => {
+      // These Express handlers take `next`. limiters.test.ts has those that do not.
+      const mayBeLimiter = name === "fetch" || name.startsWith("Express");
       for (const [status, isUsed, storedStatuses, expected] of [
-        [401, false, undefined, 201],
-        [429, false, undefined, 201],
+        [401, false, undefined, mayBeLimiter ? 201 : 409],
+        [429, false, undefined, mayBeLimiter ? 201 : 409],
         [401, true, undefined, 401],
         [429, true, undefined, 409],
         [307, false, undefined, 307],
@@ -104,6 +106,32 @@ for (const [name, adapter] of Object.entries(adapters)) {
           await adapter(handler, options({ onLeaseOver: "mark-uncertain", storedStatuses })),
         );
         assert.deepEqual([(await post()).status, (await post()).status], [status, expected]);
+      }
+    });
+
+    test("only the first caller receives a credential", async (t) => {
+      const names = [
+        "set-cookie",
+        "set-cookie2",
+        "authorization",
+        "authentication-info",
+        "proxy-authentication-info",
+        "x-auth-token",
+      ];
+      const headers = Object.fromEntries([...names, "claimlock-host-sha256"].map((name) => [name, "secret"]));
+      const handler = async () => new Response("paid", { headers });
+      const byDefault = await listen(t, await adapter(handler, options()));
+      const optedIn = await listen(t, await adapter(handler, options({ responseHeaders: () => true })));
+      for (const [first, retry, expected] of [
+        [byDefault, optedIn, []],
+        [optedIn, byDefault, []],
+        [optedIn, optedIn, names],
+      ] as const) {
+        const request = { key: randomUUID() };
+        const seen = [await first(request), await retry(request)].map((one) =>
+          Object.keys(headers).filter((name) => name in one.headers),
+        );
+        assert.deepEqual(seen, [Object.keys(headers), expected]);
       }
     });
 
@@ -185,7 +213,7 @@ test("Fastify: register without await", async (t) => {
   const preHandler = async (request: FastifyRequest, reply: FastifyReply) =>
     request.headers["x-user"] ? undefined : reply.code(401).send();
   const app = Fastify();
-  app.post("/login", created);
+  app.post("/login", { config: { idempotency: false } }, created);
   app.register(async (child) => child.post("/early-child", { preHandler, config: { idempotency: true } }, created));
   app.post("/early", { preHandler, config: { idempotency: true } }, created);
   app.register(import("../../src/fastify.js"), options());
@@ -193,7 +221,6 @@ test("Fastify: register without await", async (t) => {
   app.post("/own-errors", { preHandler, errorHandler: () => "error" }, created);
   app.register(async (child) => child.post("/late-child", { preHandler }, created));
   app.post("/off", { config: { idempotency: false } }, created);
-  app.post("/invalid", { config: { idempotency: { lease: -1 } } }, created);
   app.setErrorHandler((_error, _request, reply) => reply.code(555).send());
   const post = await listen(t, await fastifyListener(app));
   for (const path of ["/early", "/early-child", "/late", "/own-errors", "/late-child"]) {
@@ -206,32 +233,58 @@ test("Fastify: register without await", async (t) => {
     "/login": 201,
     "/off": 201,
     "/unknown": 404,
-    "/invalid": 555,
-    "/invalid?again": 555,
   })) {
     assert.equal((await post({ path, key: undefined })).status, status, path);
   }
 });
 
-test("Fastify: opt-in outside the plugin fails", async (t) => {
-  const optIn = { config: { idempotency: true } };
-  const app = Fastify().post("/plain", created).all("/root", optIn, created);
-  app.register(async (child) => child.post("/before", optIn, created));
-  for (const path of ["/one", "/two"]) {
-    app.register(async (child) => {
-      await child.register(plugin, options());
-      child.register(async (grandchild) => grandchild.post(path, optIn, created));
-    });
-  }
-  app.register(async (child) => child.post("/after", { config: { idempotency: { wait: 1 } } }, created));
-  const post = await listen(t, await fastifyListener(app));
-  for (const path of ["/root", "/before", "/after"]) {
-    assert.match((await post({ path })).text, /500.*outside the plugin's encapsulation context/);
-  }
-  for (const request of [{ path: "/plain" }, { path: "/one" }, { path: "/two" }, { path: "/root", method: "GET" }]) {
-    assert.equal((await post({ ...request, key: randomUUID() })).status, 201, request.path);
-  }
-});
+const optIn = { config: { idempotency: true } };
+const inScope = (app: FastifyInstance) =>
+  app.register(async (child) => child.register(plugin, options()).post("/in", created));
+const setUps: [string, (app: FastifyInstance) => unknown, RegExp | undefined][] = [
+  [
+    "an earlier route",
+    (app) => app.post("/a", created).register(plugin, options()),
+    /POST \/a is declared before.*idempotency: true.*idempotency: false/s,
+  ],
+  [
+    "an earlier child's route",
+    (app) => app.register(async (child) => child.delete("/a", created)).register(plugin, options()),
+    /DELETE \/a is declared before/,
+  ],
+  ["an earlier read", (app) => app.get("/a", created).register(plugin, options()), undefined],
+  [
+    "an earlier unlisted method",
+    (app) => app.put("/a", created).register(plugin, options({ methods: ["POST"] })),
+    undefined,
+  ],
+  ["an earlier route with its own plugin", (app) => inScope(app).register(plugin, options()), undefined],
+  ["an earlier route without global", (app) => app.post("/a", created).register(plugin, { global: false }), undefined],
+  ["a route outside", (app) => inScope(app).post("/a", created), undefined],
+  ["a mark outside", (app) => inScope(app).post("/a", optIn, created), /POST \/a is outside/],
+  [
+    "a mark in a sibling",
+    (app) => inScope(app.register(async (child) => child.post("/a", optIn, created))),
+    /POST \/a is outside/,
+  ],
+  [
+    "a plugin without routes",
+    (app) => app.register(async (child) => child.register(plugin, options())).post("/a", created),
+    /POST \/a is outside/,
+  ],
+  [
+    "a misspelt option",
+    (app) => app.register(plugin, options()).post("/a", { config: { idempotency: { leas: 1 } as never } }, created),
+    /leas/,
+  ],
+];
+for (const [name, setUp, message] of setUps) {
+  test(`Fastify ${message ? "does not start" : "starts"} with ${name}`, async () => {
+    const app = Fastify();
+    setUp(app);
+    await (message ? assert.rejects(async () => await app.ready(), { name: "BadOptions", message }) : app.ready());
+  });
+}
 
 test("Fastify: unknown policy fails", async () => {
   const app = Fastify().register(plugin, options({ onLeaseOver: "retry" as never }));
@@ -292,10 +345,12 @@ test("fetch: scope with fewer arguments", async () => {
 });
 
 test("falls back to a middleware's key", async (t) => {
-  const app = express().use((req, _res, next) => {
-    req.headers["idempotency-key"] = "from-express";
-    next();
-  });
+  const app = express()
+    .set("env", "test")
+    .use((req, _res, next) => {
+      req.headers["idempotency-key"] = "from-express";
+      next();
+    });
   app.post("/", idempotency(options()), (_req, res) => res.end());
   const fastify = Fastify().register(plugin, options()).post("/", created);
   fastify.addHook("preHandler", async ({ headers }) => {
@@ -306,7 +361,7 @@ test("falls back to a middleware's key", async (t) => {
     const request = { key: undefined, headers: { "Content-Type": "application/json" }, body: "[1]" };
     assert.deepEqual([(await post(request)).isReplay, (await post(request)).isReplay], [false, true]);
     assert.equal(kindOf(await post({ ...request, body: "[2]" })), "mismatch");
-    assert.equal((await post({ ...request, key: randomUUID() })).isReplay, false);
+    assert.match((await post({ ...request, key: randomUUID() })).text, /middleware changed Idempotency-Key/);
     assert.equal(kindOf(await post({ headers: { "Idempotency-Key": ["a", "a"] } })), "key-malformed");
   }
 });

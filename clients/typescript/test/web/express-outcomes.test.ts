@@ -407,6 +407,8 @@ describe("response headers", () => {
       ["a=1", undefined, "1", undefined],
     );
     assert.deepEqual(asked.sort(), [
+      // When it is stored, and when it is replayed.
+      ["set-cookie", false],
       ["set-cookie", false],
       ["x-kept", true],
       ["x-secret", true],

@@ -35,7 +35,7 @@ async function listening(
 /** Serves a handler twice: unprotected at /bare, and behind the plugin at /. */
 function twice(handler: RouteHandlerMethod): Promise<{ app: FastifyInstance; port: number }> {
   return listening(async (app) => {
-    app.post("/bare", handler);
+    app.post("/bare", { config: { idempotency: false } }, handler);
     await app.register(idempotency, defaults());
     app.post("/", handler);
   });

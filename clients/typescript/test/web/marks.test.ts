@@ -42,11 +42,11 @@ function onExpress(create: typeof express) {
   const once = idempotency(options());
   const end: RequestHandler = (_req, res) => res.sendStatus(308);
   return create()
+    .all("/listed", idempotency(onlyPost()), end)
     .all(/.*/, once)
     .use(once)
     .all("/wide", end)
-    .all("/marked", (req, res, next) => once(req, res, next), end)
-    .all("/listed", idempotency(onlyPost()), end);
+    .all("/marked", (req, res, next) => once(req, res, next), end);
 }
 
 for (const [name, create] of Object.entries({
@@ -57,14 +57,19 @@ for (const [name, create] of Object.entries({
     app.all("/marked", { config: { idempotency: true } }, moved);
     return fastifyListener(app.all("/listed", { config: { idempotency: onlyPost() } }, moved));
   },
+  "Fastify without a list": () => {
+    const app = Fastify().register(plugin, options()).all("/wide", moved);
+    app.all("/marked", { config: { idempotency: true } }, moved);
+    return fastifyListener(app.all("/listed", { config: { idempotency: onlyPost() } }, moved));
+  },
   Hono: () => {
     const once = honoIdempotency(options());
-    const app = new Hono().use(once).all("/wide", moved).all("/marked", once, moved);
-    return getRequestListener(app.put("/listed", honoIdempotency(onlyPost()), moved).fetch);
+    const app = new Hono().put("/listed", honoIdempotency(onlyPost()), moved);
+    return getRequestListener(app.use(once).all("/wide", moved).all("/marked", once, moved).fetch);
   },
   fetch: () => {
     const [marked, listed] = [withIdempotency(paid, options()), withIdempotency(paid, onlyPost())];
-    return getRequestListener((request) => (request.url.endsWith("/marked") ? marked : listed)(request));
+    return getRequestListener((request) => (request.url.endsWith("/listed") ? listed : marked)(request));
   },
   NestJS: () => {
     const dropsMetadata: MethodDecorator = () => ({ value: (() => moved()) as never });
@@ -80,12 +85,16 @@ for (const [name, create] of Object.entries({
 })) {
   test(`${name}: a route's mark protects its writes`, async (t) => {
     const send = await listen(t, await create());
-    const replayed = ["PUT /marked", "DELETE /marked", "POST /wide"];
+    // The Fastify plugin lists its methods.
+    const keyed = name === "Fastify" ? [] : ["PUT /wide", "DELETE /wide"];
+    const replayed = ["PUT /marked", "DELETE /marked", "POST /wide", ...keyed];
     for (const line of [...replayed, "GET /marked", "PUT /wide", "PUT /listed"]) {
       const [method, path] = line.split(" ");
       const request = { method, path, key: randomUUID() };
       await send(request);
       assert.equal((await send(request)).isReplay, replayed.includes(line), line);
+      const needsKey = replayed.includes(line) && (name === "fetch" ? method === "POST" : !keyed.includes(line));
+      assert.equal((await send({ ...request, key: undefined })).status === 400, needsKey, `${line} without a key`);
     }
   });
 }

@@ -5,9 +5,11 @@ import { getRequestListener } from "@hono/node-server";
 import { Module, Post } from "@nestjs/common";
 import { ExternalContextCreator, NestFactory } from "@nestjs/core";
 import express, { type RequestHandler } from "express";
+import Fastify from "fastify";
 import { Hono } from "hono";
 import { timeout } from "hono/timeout";
 import { idempotency } from "../../src/express.js";
+import { idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency } from "../../src/fetch.js";
 import { hasTimeout } from "../../src/http/hono-routes.js";
 import { ClaimlockModule, Idempotent } from "../../src/nest.js";
@@ -28,27 +30,45 @@ function onExpress(prepare: (req: object, res: object) => void) {
     prepare(req, res);
     next();
   };
-  return express().post("/", first, idempotency(options()), (_req, res) => void res.json(res.closed));
+  return express()
+    .set("env", "test")
+    .post("/", first, idempotency(options()), (_req, res) => void res.json(res.closed));
 }
 
 for (const [name, create] of Object.entries({
   Express: (change: typeof rename) => onExpress((req) => change(req, "next")),
+  "Express routes": (change: typeof rename) => onExpress((req) => change(Object(req).route, "stack")),
   "Node.js": (change: typeof rename) => onExpress((_req, res) => change(res, "_header")),
   Hono: (change: typeof rename) => {
     const app = mounted(new Hono().post("/", (c) => c.text("paid")));
     change(Object(app.routes[0]).handler, "__COMPOSED_HANDLER");
-    return getRequestListener(new Hono().use(honoIdempotency(options())).route("/", app).fetch);
+    return getRequestListener(
+      new Hono()
+        .onError((error, c) => c.text(error.message, 500))
+        .use(honoIdempotency(options()))
+        .route("/", app).fetch,
+    );
   },
 })) {
-  test(`${name}: a rename warns`, async (t) => {
-    const { mock } = t.mock.method(process, "emitWarning", () => {});
-    for (const [warnings, change] of [() => {}, rename].entries()) {
-      const post = await listen(t, create(change));
-      assert.deepEqual([(await post()).status, (await post()).isReplay, mock.callCount()], [200, true, warnings]);
-    }
-    assert.match(String(mock.calls[0]?.arguments[0]), new RegExp(`version of ${name}`));
+  test(`${name}: a rename fails the request`, async (t) => {
+    const [post, changed] = [
+      await listen(
+        t,
+        create(() => {}),
+      ),
+      await listen(t, create(rename)),
+    ];
+    assert.deepEqual([(await post()).status, (await post()).isReplay], [200, true]);
+    assert.match((await changed()).text, new RegExp(`version of ${name.split(" ")[0]}`));
   });
 }
+
+test("Fastify: unreadable routes stop the start", async () => {
+  const app = Fastify().register(plugin, options()).post("/", Response.error);
+  const { printRoutes } = app;
+  app.printRoutes = (given) => printRoutes({ ...given });
+  await assert.rejects(async () => await app.ready(), /version of Fastify/);
+});
 
 test("a disconnect is hidden without _closed", async (t) => {
   const app = onExpress((_req, res) => Object.defineProperty(res, "closed", { configurable: true, value: true }));
@@ -60,7 +80,7 @@ test("Hono: a timeout in nested applications", () => {
   assert.ok(hasTimeout(mounted(mounted(new Hono().use(timeout(1)))).routes));
 });
 
-test("NestJS: a marked route warns outside HTTP", async (t) => {
+test("NestJS: a marked route fails outside HTTP", async (t) => {
   @Idempotent(options())
   class Orders {
     @Post() @Idempotent() pay() {}
@@ -70,10 +90,8 @@ test("NestJS: a marked route warns outside HTTP", async (t) => {
   class App {}
   const app = await NestFactory.createApplicationContext(App, { logger: false });
   t.after(() => app.close());
-  const { mock } = t.mock.method(process, "emitWarning", () => {});
   const [creator, orders, _] = [app.get(ExternalContextCreator), app.get(Orders), undefined];
-  for (const name of ["consume", "pay"] as const) {
-    await creator.create(orders, orders[name], name, _, _, _, _, _, "rpc")({});
-  }
-  assert.match(String(mock.calls[0]?.arguments[0]), /Orders.pay does not protect rpc/);
+  const call = (name: "consume" | "pay") => creator.create(orders, orders[name], name, _, _, _, _, _, "rpc")({});
+  await call("consume");
+  await assert.rejects(call("pay"), /Orders.pay does not protect rpc/);
 });

@@ -38,7 +38,7 @@ export function world(): { readonly client: Claimlock; readonly service: TestSer
   let client: Claimlock;
   before(async () => {
     service = await start();
-    client = new Claimlock({ endpoint: service.endpoint, callTimeout: 20_000 });
+    client = new Claimlock({ endpoint: service.endpoint, tenant: "", callTimeout: 20_000 });
   });
   after(async () => {
     await client?.close();

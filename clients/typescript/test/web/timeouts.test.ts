@@ -247,17 +247,22 @@ describe("a retry after a 5xx", { concurrency: 6 }, () => {
   }
 });
 
-for (const [name, app] of Object.entries({ Express: unanswered, "Hono inside": onHono([], [honoTimeout(LIMIT)]) })) {
-  test(`an unseen end is uncertain: ${name}`, async (t) => {
-    const { mock: timers } = t.mock.method(globalThis, "setTimeout");
-    const pay = t.mock.fn<Pay>(() => new Promise(() => {}));
-    const post = await listen(t, await app(pay));
-    await post();
-    assert.equal(kindOf(await post()), "in-flight");
-    timers.calls.find((call) => call.arguments[1] === ORPHAN_TIMEOUT)?.arguments[0]?.();
-    assert.deepEqual([kindOf(await settled(post)), pay.mock.callCount()], ["uncertain", 1]);
-  });
-}
+test("an unseen end is uncertain", async (t) => {
+  const { mock: timers } = t.mock.method(globalThis, "setTimeout");
+  const pay = t.mock.fn<Pay>(() => new Promise(() => {}));
+  const post = await listen(t, await unanswered(pay));
+  await post();
+  assert.equal(kindOf(await post()), "in-flight");
+  timers.calls.find((call) => call.arguments[1] === ORPHAN_TIMEOUT)?.arguments[0]?.();
+  assert.deepEqual([kindOf(await settled(post)), pay.mock.callCount()], ["uncertain", 1]);
+});
+
+test("Hono's timeout is refused after the middleware", async (t) => {
+  const log = t.mock.method(console, "error", () => {});
+  const post = await listen(t, await onHono([], [honoTimeout(LIMIT)])(() => assert.fail("the handler ran")));
+  assert.equal((await post()).status, 500);
+  assert.match(String(log.mock.calls[0]?.arguments), /mount timeout before honoIdempotency/);
+});
 
 test("a second response spares the first", async (t) => {
   const twice: RequestHandler = (_req, res) => void res.status(201).json(1).status(500).json(2);
