@@ -12,6 +12,7 @@ from .test_step_drivers import anyio_backend, app, db  # noqa: F401
 
 # isort: split
 import django.db.transaction
+import django.http
 import fastapi
 import flask
 import psycopg
@@ -118,6 +119,19 @@ def test_middleware(claimlock_client, tx, name, post, commits, caplog):
     arguments = lambda claim: claim.once(tx, "order", lambda _: "placed"), options, *[tx.commit] * commits
     assert [post(*arguments).status_code for _ in range(2)] == ([200, 200] if commits else [500, 409])
     assert ("still open" in caplog.text) != commits
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("app", ["django"], indirect=True)
+async def test_error_response_waits_for_an_outer_commit(app, name):
+    def work(claim):
+        claim.once(tx, "order", app.work)
+        raise django.http.Http404
+
+    options = {"client": app.client, "scope": lambda _: name, "on_lease_over": "mark_uncertain"}
+    async with app.begin() as tx:
+        assert post_django(work, options).status_code == 404
+    assert ("Idempotency-Replayed" in post_django(work, options).headers, app.orders()) == (True, 1)
 
 
 def test_task(claimlock_client, tx, name):

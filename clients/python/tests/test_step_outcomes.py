@@ -146,7 +146,8 @@ def test_task_is_postponed(claimlock_client, name, charge, monkeypatch):
 
 @pytest.mark.parametrize("ending", ["complete", "background", "close", "abandon", "drop"])
 def test_every_ending_is_uncertain(claimlock_client, db, name, ending):
-    request = Request(name, on_lease_over="mark_uncertain")
+    # Only a dropped claim may end by expiry.
+    request = Request(name, on_lease_over="mark_uncertain", lease=2 if ending == "drop" else None)
     claim = claimlock_client.begin(request).claim
     with suppress(CallPending):
         claim.call_once(db, "charge", run=Mock(side_effect=TimeoutError), recover=pytest.fail)
