@@ -131,8 +131,7 @@ class TestPerRoute:
         )
         for other in ({}, {"X-Other": "different"}):
             assert twice(TestClient(app, headers=other))[1].json()["type"].endswith("/misconfigured")
-        first, second = twice(TestClient(app, headers={"X-Other": "k"}))
-        assert first.text == second.text == "run 1"
+        assert [each.text for each in twice(TestClient(app, headers={"X-Other": "k"}))] == ["run 1"] * 2
 
     def test_path_rules_under_a_mount(self, options: dict[str, Any], runs: Runs) -> None:
         async def work(request: Request) -> PlainTextResponse:
