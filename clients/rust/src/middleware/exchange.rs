@@ -264,7 +264,8 @@ mod tests {
             IdempotencyLayer::shared(client.clone(), crate::Policy::TakeOver).fail_open(true);
         // The second request would find the breaker open.
         for key in ["a", "b"] {
-            let result = begin(&layer, &layer.client, &crate::Request::new(key)).await;
+            let request = crate::Request::new(key).on_lease_over(crate::Policy::TakeOver);
+            let result = begin(&layer, &layer.client, &request).await;
             assert!(result.is_err_and(|problem| problem.kind == UNAVAILABLE.kind));
         }
         assert_eq!(now.elapsed(), Duration::ZERO, "it waited for a slot");
