@@ -51,7 +51,7 @@ const authenticated: CanActivate = {
   },
 };
 
-/** A guard would run before the claim. */
+/** A guard would run before the claim. On the controller, this would keep `timed` from storing a late result. */
 const limiter: NestInterceptor = {
   intercept(context, next) {
     const status = context.switchToHttp().getRequest<NestRequest>().headers["x-limit"];
@@ -97,7 +97,6 @@ class Unprotected {
 
 @Controller("orders")
 @Idempotent()
-@UseInterceptors(limiter)
 class Orders {
   readonly #service: OrderService;
 
@@ -106,6 +105,7 @@ class Orders {
   }
 
   @Post(["", "cors"])
+  @UseInterceptors(limiter)
   order(
     @Req() request: Request,
     @IdempotencyClaim() claim: IdempotencyHandle | undefined,
@@ -135,6 +135,7 @@ class Orders {
   }
 
   @Post("uncertain")
+  @UseInterceptors(limiter)
   @Idempotent(others.uncertain)
   uncertain(
     @Req() request: Request,
