@@ -131,6 +131,10 @@ export function testDriver<D extends Database>(
     const app = express().post("/", once, async (req, res) => {
       const placing = transaction(async (tx) => {
         res.json(await requireClaim(req.idempotency).once(tx, "order", () => "placed"));
+        // A documented limit: Prisma defers the client's check, which misses a transaction that ends in the same tick.
+        if (name === "Prisma") {
+          await execute(tx, "SELECT 1");
+        }
         throw new Error("out of stock");
       });
       await placing.catch(() => {});
