@@ -9,8 +9,8 @@ ln -s "$root"/{docs,scripts,src,tests} "$copy"
 cd "$copy/clients/typescript"
 cp -R "$root"/clients/typescript/{conformance,docs,src,test,package.json,tsconfig.json} .
 
-packages=(express compression connect-timeout multer serverless-http fastify fastify-plugin @fastify/{cors,multipart}
-    hono @hono/node-server @nestjs/{common,core,platform-express,platform-fastify} rxjs pg)
+packages=(express compression connect-timeout multer serverless-http fastify fastify-plugin @fastify/{cors,multipart,rate-limit}
+    express-rate-limit hono @hono/node-server @nestjs/{common,core,platform-express,platform-fastify,throttler} rxjs pg)
 npm pkg delete peerDependencies
 npm install --save-dev --ignore-scripts --no-audit --no-fund "${packages[@]/%/@latest}"
 npm ls --depth 0 "${packages[@]}"
