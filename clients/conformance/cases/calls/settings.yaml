@@ -67,7 +67,7 @@
       with: {as: c, key: k, leaseMs: 6000}
       ok: {outcome: claimed}
     - do: fork
-      with: {inner: {do: begin, as: d, key: k}}
+      with: {inner: {do: begin, as: d, key: k, onLeaseOver: TAKE_OVER}}
       ok: {outcome: in_flight}
     - do: fork
       with: {inner: {do: tryLock, as: l, resource: r}}

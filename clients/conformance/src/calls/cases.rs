@@ -267,6 +267,7 @@ impl Step {
             &self.eventually,
             &self.event,
             &self.times,
+            &self.stderr,
         ];
         patterns.iter().any(|pattern| pattern.is_some()) || self.pending.is_some()
     }
