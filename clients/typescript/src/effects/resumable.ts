@@ -55,6 +55,10 @@ type Attempt = { context: StepContext; progress: FunctionProgress; span: StepSpa
 /** A reply of `claimlock_take`. */
 export type Taken = { action: "run"; step: StepArguments; input: string; ticket: string };
 
+/** False if the function has begun, and was not strict then. */
+const IS_STRICT =
+  "SELECT CAST(count(*) = 0 AS text) FROM claimlock_resumables WHERE id = $1 AND step->>'is_strict' IS DISTINCT FROM 'true'";
+
 /** The key of a function's {@link Internals}. It is global, because a program may load two copies of this package. */
 export const INTERNALS: unique symbol = Symbol.for("claimlock.resumable");
 
@@ -142,7 +146,15 @@ export class Resumable<Input, Result> {
     const isStrict = this[INTERNALS].options.strict !== false;
     const own = { function: this.name, traceparent: span.traceparent, is_strict: isStrict };
     const step = { ...context.step, ...this.#schedule, ...own };
-    const opened = await source.use(undefined, (connection) => bind(step)<Opened>(connection, "claimlock_open", text));
+    const opened = await source.use(undefined, async (connection) => {
+      // A retry decodes as a resumer would, and `claimlock_open` does not return the stored arguments.
+      if (isStrict && context.isRetry) {
+        // With SECURITY DEFINER functions, the role may be unable to read the table. The run then stays strict.
+        const reply = await connection.queryText(IS_STRICT, [String(context.step.id)]).catch(() => "true");
+        step.is_strict = reply !== "false";
+      }
+      return bind(step)<Opened>(connection, "claimlock_open", text);
+    });
     if (opened.action === "replay") {
       return this.#result(opened);
     }

@@ -31,6 +31,8 @@ export interface StepContext {
   /** The arguments that all of the steps share. */
   readonly step: StepArguments;
   readonly lateWrites: LateWrites;
+  /** Whether the claim has had an earlier attempt. */
+  readonly isRetry?: boolean;
   /** Set for the steps of a resumable function. */
   readonly checks?: Checks;
   checkLease(): void;

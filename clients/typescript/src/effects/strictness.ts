@@ -45,7 +45,7 @@ export function checksOf(
       throw invalid(
         "parseStored",
         `the result of step ${JSON.stringify(name)} is stored, so a renamed member would be undefined. Add to the call a function that ` +
-          "returns what your code knows, such as `parseStored: ({ id }) => ({ id })` or `parseStored: String`",
+          "lists every member that run returns, such as `parseStored: ({ id, paid }) => ({ id, paid })`, or `parseStored: String` if it returns text",
       );
     }
   };

@@ -350,6 +350,7 @@ export class HeldClaim implements Claim {
         lease_ms: Math.ceil(this.#lease.renewer.lease),
         retention_ms: Math.ceil(this.#retention),
       },
+      isRetry: this.attempt > 1,
       lateWrites: this.#context.lateWrites,
       checkLease: () => {
         const loss = this.#lease.renewer.whyNotHeld();

@@ -52,19 +52,42 @@ for (const [change, parseStored, finishes] of [
   ["an unread member", drops, true],
   ["a renamed member", renames, false],
 ] as const) {
-  test(`a function that was not strict when it began, with ${change}`, async () => {
-    const name = unique("f");
-    await using claim = await claimed(w.client);
-    const old = new Resumable<Cart, unknown>(name, (steps) => charge(steps, () => cart).then(timesOut.run), {
-      strict: false,
+  for (const by of ["resumer", "retry"]) {
+    test(`a ${by} continues a function that was not strict when it began, with ${change}`, async () => {
+      const name = unique("f");
+      const claim = await claimed(w.client);
+      const old = new Resumable<Cart, unknown>(name, (steps) => charge(steps, () => cart).then(timesOut.run), {
+        strict: false,
+      });
+      await assert.rejects(old.run(claim, pool, cart), CallPending);
+      await claim.abandon("unknown");
+      // Version 0.7.0 did not store it.
+      await pool.query("UPDATE claimlock_resumables SET step = step - 'is_strict' WHERE name = $1", [name]);
+      const work: Work = (steps) => charge(steps, never, parseStored).then(() => order(steps, () => cart));
+      const checkout = new Resumable<Cart, unknown>(name, work, { parseStored });
+      if (by === "resumer") {
+        await makeDue(pool, claim.key);
+        assert.equal((await checkout.resume(pool)).finished, Number(finishes));
+      } else {
+        await using retry = await claimed(w.client, claim.key);
+        const running = checkout.run(retry, pool, cart);
+        await (finishes ? running : assert.rejects(running, CallPending));
+      }
     });
-    await assert.rejects(old.run(claim, pool, cart), CallPending);
-    await makeDue(pool, claim.key);
-    const work: Work = (steps) => charge(steps, never, parseStored).then(() => order(steps, () => cart));
-    const { finished } = await new Resumable<Cart, unknown>(name, work, { parseStored }).resume(pool);
-    assert.equal(finished, Number(finishes));
-  });
+  }
 }
+
+test("a retry refuses a removed member of a function that was strict when it began", async () => {
+  const name = unique("f");
+  const work: Work = (steps) => charge(steps, () => ({ cents: 1 }), drops).then(timesOut.run);
+  const claim = await claimed(w.client);
+  const old = new Resumable<Cart, unknown>(name, work, { parseStored: (stored: Cart) => stored });
+  await assert.rejects(old.run(claim, pool, cart), CallPending);
+  await claim.abandon("unknown");
+  await using retry = await claimed(w.client, claim.key);
+  const running = new Resumable<Cart, unknown>(name, work, { parseStored: drops }).run(retry, pool, cart);
+  await assert.rejects(running, ({ cause }: Error) => /member "note"/.test(String(cause)));
+});
 
 for (const [kind, step] of Object.entries({ once: order, callOnce: charge })) {
   for (const [change, parseStored, expected] of [
