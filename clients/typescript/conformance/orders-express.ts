@@ -32,8 +32,8 @@ const parsers = [
   express.raw({ limit: MAX_BODY, type: () => true }),
 ];
 
-// Express 4 does not handle rejected promises. A function that takes `next` could be middleware.
-const order: RequestHandler = isExpress4 ? (req, res) => void respond(req, res).catch(req.next) : respond;
+// Express 4 does not handle rejected promises.
+const order: RequestHandler = isExpress4 ? (req, res, next) => void respond(req, res).catch(next) : respond;
 
 async function respond(req: Request, res: Response): Promise<void> {
   const { rawHeaders, headers, body, idempotency: handle } = req;

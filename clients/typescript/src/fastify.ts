@@ -25,6 +25,7 @@ import {
 import { protectRoutes, type Route } from "./http/fastify-routes.js";
 import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
+import { isVariadic } from "./http/handler-source.js";
 import { requestHeader } from "./http/key.js";
 import { callHandler, executionOf, handlerFailed, protect } from "./http/node-exchange.js";
 import {
@@ -170,7 +171,7 @@ function claimHook(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
 
 /** False for a function that only forwards its arguments, and for NestJS's pipeline, whose guards have yet to run. */
 function isOwnHandler({ handler, config }: Route): boolean {
-  const isWrapper = wrappers.has(handler) || handler.length > 2 || /^[^(]*\(\s*\.\.\./.test(String(handler));
+  const isWrapper = wrappers.has(handler) || handler.length > 2 || isVariadic(handler);
   return !isWrapper && !Object.getOwnPropertySymbols(config ?? {}).some((key) => key.description?.startsWith("nest."));
 }
 

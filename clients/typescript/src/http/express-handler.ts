@@ -1,12 +1,19 @@
 /** Observes the start of an Express route's handler. Express 4 has no hook for it, so the route's own function is wrapped. */
 import type { IncomingMessage } from "node:http";
+import { isVariadic, passesOnlyErrors } from "./handler-source.js";
 import { executionOf } from "./node-exchange.js";
 
 type Handle = (req: IncomingMessage, ...rest: unknown[]) => unknown;
 
+interface Layer {
+  handle: Handle;
+  /** Undefined for all methods. */
+  readonly method?: string;
+}
+
 interface Route {
   readonly dispatch?: unknown;
-  readonly stack: readonly { handle: Handle }[];
+  readonly stack: readonly Layer[];
 }
 
 const ROUTE = Symbol("route");
@@ -39,10 +46,9 @@ function observe({ stack }: Route): void {
   if (!Array.isArray(stack)) {
     throw new Error("cannot read the routes of this version of Express: upgrade @claimlock/client");
   }
-  for (const layer of stack) {
-    // A function that takes `next`, or only `...args`, may be a rate limiter or a whole framework, such as NestJS.
-    if ([1, 2].includes(layer.handle.length) && !observed.has(layer)) {
-      observed.add(layer);
+  for (const layer of stack.filter((each) => !observed.has(each))) {
+    observed.add(layer);
+    if (isHandler(layer, stack)) {
       layer.handle = new Proxy(layer.handle, {
         apply(handle, self, args) {
           executionOf(args[0])?.enterBody();
@@ -51,4 +57,15 @@ function observe({ stack }: Route): void {
       });
     }
   }
+}
+
+/** A function that can pass a request on may be a rate limiter, or a whole framework, such as NestJS. */
+function isHandler(layer: Layer, stack: readonly Layer[]): boolean {
+  const { handle, method } = layer;
+  if (handle.length !== 3) {
+    return [1, 2].includes(handle.length) && !isVariadic(handle);
+  }
+  // Error handlers take four parameters.
+  const last = stack.findLast((each) => each.handle.length < 4 && (!method || !each.method || each.method === method));
+  return layer === last && passesOnlyErrors(handle);
 }

@@ -1,3 +1,5 @@
+import { isVariadic } from "./handler-source.js";
+
 interface Route {
   readonly method: string;
   readonly path: string;
@@ -81,7 +83,7 @@ export function watchRoutes(req: RoutedRequest, routes: readonly Route[], onHand
       outerLayer?.set?.(index);
       [current, deepest] = [index, Math.max(deepest, index)];
       const route = routes[index - first];
-      if (route !== undefined && isTerminal(route)) {
+      if (route !== undefined && isTerminal(route) && !isVariadic(unwrap(route.handler))) {
         onHandler();
       }
     },

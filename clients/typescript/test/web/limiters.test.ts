@@ -29,6 +29,7 @@ const callerOf = ({ headers }: { headers?: { authorization?: string | undefined 
 const apps: Record<string, () => RequestListener | Promise<RequestListener>> = {};
 
 const pay: RequestHandler = (_req, res) => void res.sendStatus(429);
+const charge = () => Promise.reject(Object.assign(new Error("too many charges"), { status: 429 }));
 const arrangements: Record<string, (app: Express, once: RequestHandler, limit: RequestHandler) => Express> = {
   outside: (app, once, limit) => app.post("/", limit, once, pay),
   inside: (app, once, limit) => app.post("/", once, limit, pay),
@@ -36,11 +37,33 @@ const arrangements: Record<string, (app: Express, once: RequestHandler, limit: R
   "on a later route": (app, once, limit) => app.use(once).post("/", limit, pay),
   "last on a route of its own": (app, once, limit) => app.post("/", once, limit).post("/", pay),
   "in a wrapper": (app, once, limit) => app.post("/", once, (...args) => limit(...args)).post("/", pay),
+  "in a wrapper that names req": (app, once, limit) => app.post("/", once, (req, ...rest) => limit(req, ...rest), pay),
+  "in a callback": (app, once, limit) =>
+    app.post("/", once, (req, res, next) => limit(req, res, (error) => next(error))).post("/", pay),
+  "before a handler that catches": (app, once, limit) =>
+    app.post("/", once, limit, async (_req, res, next) => {
+      try {
+        // The next request must not charge again.
+        res.json(await charge());
+      } catch (error) {
+        next(error);
+      }
+    }),
+  "before a handler with a promise": (app, once, limit) =>
+    app.post("/", once, limit, (_req, res, next) => void charge().then(res.json).catch(next)),
+  "before a handler that ignores next": (app, once, limit) => {
+    app
+      .use(once)
+      .route("/")
+      .post(limit, (_req, res, _next) => void res.sendStatus(429))
+      .put(pay);
+    return app;
+  },
 };
 for (const [version, create] of Object.entries({ "Express 5": express, "Express 4": express4 })) {
   for (const [place, arrange] of Object.entries(arrangements)) {
     apps[`${version}, express-rate-limit ${place}`] = () =>
-      arrange(create(), idempotency(options()), rateLimit({ limit: 1, keyGenerator: callerOf }));
+      arrange(create().set("env", "test"), idempotency(options()), rateLimit({ limit: 1, keyGenerator: callerOf }));
   }
 }
 
@@ -76,12 +99,13 @@ apps["NestJS, ThrottlerGuard inside the Fastify plugin"] = () => {
   return nestListener(nestApp(Throttled), platform);
 };
 
-for (const place of ["outside", "inside"]) {
+for (const place of ["outside", "inside", "in a wrapper"]) {
   apps[`Hono, bearerAuth ${place}`] = () => {
     const used = new Set<string>();
     const auth = bearerAuth({ verifyToken: (token) => !used.has(token) && Boolean(used.add(token)) });
     const once: MiddlewareHandler = honoIdempotency(options());
-    const [first, second] = place === "outside" ? [auth, once] : [once, auth];
+    const layer: MiddlewareHandler = place === "in a wrapper" ? (...args) => auth(...args) : auth;
+    const [first, second] = place === "outside" ? [layer, once] : [once, layer];
     const routes = new Hono()
       .onError((_error, c) => c.body(null, 401))
       .post("/", first, second, (c) => c.body(null, 429));
