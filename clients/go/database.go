@@ -27,6 +27,8 @@ type database struct {
 	pool *sqlPool // Only for kindPool.
 	key  any      // Identifies the handle in a map.
 
+	outerClosed reflect.Value // Only for a nested transaction of pgx: the flag that the end of the outermost one sets.
+
 	saysPool bool // Only for kindExecutor.
 }
 
@@ -36,6 +38,9 @@ func (db database) isShared() bool { return db.kind == kindPool || db.saysPool }
 // isOpenTransaction reports whether a transaction that has written is still open. After its end, a driver refuses
 // the statement without sending it.
 func (db database) isOpenTransaction() bool {
+	if db.outerClosed.IsValid() {
+		return !db.outerClosed.Bool()
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	id, err := db.QueryText(ctx, "SELECT coalesce(CAST(pg_current_xact_id_if_assigned() AS text), '')")
@@ -68,6 +73,11 @@ func databaseOf(handle any) (db database, err error) {
 	switch inner.(type) {
 	case interface{ Rollback() error }, interface{ Rollback(context.Context) error }:
 		db.kind, db.pool = kindTransaction, nil
+	}
+	if reflect.TypeOf(inner).String() == "*pgx.dbSimulatedNestedTx" { // A savepoint, with no public way to its transaction.
+		if db.outerClosed = privateField(privateField(reflect.ValueOf(inner), "tx"), "closed"); db.outerClosed.Kind() != reflect.Bool {
+			return db, fmt.Errorf("%w: nested transactions of this pgx version are not supported; pass the outermost one", ErrUsage)
+		}
 	}
 	if db.pool != nil {
 		db.kind, db.key = kindPool, keyOf(inner)
@@ -106,6 +116,17 @@ func unwrapORM(handle any) (any, error) {
 		inner = cmp.Or(field(inner, "Tx"), field(inner, "ConnPool"))
 	}
 	return inner, nil
+}
+
+// privateField returns a field of the struct that holder points to, or the zero Value.
+func privateField(holder reflect.Value, name string) reflect.Value {
+	for holder.Kind() == reflect.Pointer || holder.Kind() == reflect.Interface {
+		holder = holder.Elem()
+	}
+	if holder.Kind() != reflect.Struct {
+		return reflect.Value{}
+	}
+	return holder.FieldByName(name)
 }
 
 // field returns an exported field of a struct, or of a pointer to one, or nil.

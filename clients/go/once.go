@@ -36,6 +36,9 @@ func onceBody[Tx, T any](ctx context.Context, tx Tx, work func(context.Context, 
 		if err != nil {
 			return zero, err
 		}
+		if reply.Action == "replay" { // An earlier attempt may have written its record in this same transaction.
+			s.requireCommit()
+		}
 		if reply.Action != "run" {
 			return storedResult[T](s, reply)
 		}

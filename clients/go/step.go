@@ -53,7 +53,7 @@ type claimSteps struct {
 	mu         sync.Mutex
 	attempt    string  // Set by the first step.
 	unresolved []*step // This attempt does not know whether they have happened. In the order of their start.
-	written    []*step // Those of Once that have run, and whose transactions the caller must end.
+	written    []*step // Those of Once that have run or replayed, and whose transactions the caller must end.
 	running    int
 	closed     bool
 	outcome    stepOutcome

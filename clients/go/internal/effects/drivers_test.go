@@ -88,6 +88,25 @@ func TestDrivers(t *testing.T) {
 	}
 }
 
+func TestNestedPgxTransaction(t *testing.T) {
+	ctx := t.Context()
+	pool := must(pgxpool.New(ctx, databaseURL))
+	defer pool.Close()
+	for _, want := range []error{claimlock.ErrUsage, nil} {
+		claim, outer := begin(t, client, newRequest()), must(pool.Begin(ctx))
+		expect(t, pgx.BeginFunc(ctx, must(outer.Begin(ctx)), func(tx pgx.Tx) error {
+			_, err := claimlock.Once(ctx, claim, tx, "order", func(context.Context, pgx.Tx) (int, error) { return 1, nil })
+			return err
+		}), nil)
+		if want == nil {
+			expect(t, outer.Commit(ctx), nil)
+		}
+		err := claim.Complete(ctx, nil, claimlock.CompleteOptions{})
+		_ = outer.Rollback(ctx)
+		expect(t, err, want)
+	}
+}
+
 func openGORM(db *sql.DB, config *gorm.Config) *gorm.DB {
 	config.Logger = logger.Discard
 	return must(gorm.Open(postgres.New(postgres.Config{Conn: db}), config))
@@ -146,6 +165,15 @@ func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) err
 		}), claimlock.ErrUsage)
 		expect(t, place(request, transact), claimlock.ErrUncertain)
 		expect(t, place(newRequest(), transact), nil)
+
+		// A retry in the same transaction replays a step that has not committed.
+		request = claimlock.Request{Key: rand.Text(), OnLeaseOver: claimlock.TakeOver}
+		expect(t, transact(func(outer Tx) error {
+			inOuter := func(work func(Tx) error) error { return work(outer) }
+			expect(t, place(request, inOuter), claimlock.ErrUsage)
+			return place(request, inOuter)
+		}), claimlock.ErrUsage)
+		expect(t, place(request, transact), nil)
 	})
 	t.Run("rollback during once", func(t *testing.T) {
 		started, rolledBack, result := make(chan struct{}), make(chan struct{}), make(chan error)
