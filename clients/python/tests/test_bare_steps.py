@@ -11,6 +11,7 @@ pytest.importorskip("psycopg")
 from .test_step_drivers import anyio_backend, app, db  # noqa: F401
 
 # isort: split
+import attrs
 import django.db.transaction
 import django.http
 import fastapi
@@ -150,13 +151,15 @@ def test_task(claimlock_client, tx, name):
 def define(base, fields):
     if base == "pydantic":
         cls = pydantic.create_model("Charge", **dict.fromkeys(fields.split(), (int, 0)))
+    elif base == "attrs":
+        cls = attrs.make_class("Charge", {name: attrs.field(factory=float, converter=str) for name in fields.split()})
     else:
-        cls = make_dataclass("Charge", [(name, int, 0) for name in fields.split()])
+        cls = make_dataclass("Charge", [(name, int, 0) for name in fields.split()], slots=base == "slots")
     results.encode(cls())  # Replaces the class that this process remembers, as a new process would.
     return cls
 
 
-@pytest.mark.parametrize("base", ["dataclass", "pydantic"])
+@pytest.mark.parametrize("base", ["dataclass", "slots", "attrs", "pydantic"])
 @pytest.mark.parametrize("fields", ["cents tip note", "cents", "amount tip"])
 @pytest.mark.parametrize("kind", ["replay", "once", "call_once"])
 def test_only_a_rename_is_refused(claimlock_client, db, name, base, fields, kind):
@@ -181,6 +184,14 @@ def test_only_a_rename_is_refused(claimlock_client, db, name, base, fields, kind
         with refusal if "amount" in fields else nullcontext():
             assert attempt() == [changed(cents=4200)]
     assert charge.call_count == 1
+
+
+@pytest.mark.parametrize(("base", "new_name"), [("dataclass", "_amount"), ("attrs", "_amount"), ("slots", "amount")])
+def test_renamed_private_field(base, new_name):
+    stored = results.encode(define(base, "_cents")(4200))
+    _changed = define(base, new_name)
+    with pytest.raises(ResponseGone, match="_cents"):
+        results.decode(stored)
 
 
 def test_unset_field_is_no_rename():

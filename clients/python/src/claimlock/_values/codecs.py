@@ -107,20 +107,25 @@ def _may_be_unset(cls: Any) -> set[str]:
 
 def _renamed(cls: Any, fields: Collection[str], stored: Collection[str]) -> list[str]:
     # Without a new field, another member is an ordinary attribute, and is restored as one.
-    if set(fields) <= {*stored, *_may_be_unset(cls)}:
+    if not (new := set(fields) - {*stored, *_may_be_unset(cls)}):
         return []
     # The dump does not say which members were fields. These are attributes that the class still sets.
     initializer = getattr(cls, "__post_init__", None) or getattr(cls, "__attrs_post_init__", None)
     known = {*fields, *getattr(getattr(initializer, "__code__", None), "co_names", ())}
-    others = (name for name in stored if name not in known and not name.startswith("_"))
+    counts_private = any(name.startswith("_") for name in new)
+    others = (name for name in stored if name not in known and (counts_private or not name.startswith("_")))
     return [name for name in others if not isinstance(getattr(cls, name, None), cached_property)]
 
 
 def _load_record(cls: Any, state: dict[str, Any]) -> Any:
     # __init__ is skipped: __post_init__ and converters have already been applied to these values.
     value = object.__new__(cls)
+    # A class with slots has no place for an old field. Setting it still fails for a rename that would go unreported.
+    names = _field_names(cls)
+    droppable = state if set(names) <= {*state, *_may_be_unset(cls)} else _renamed(cls, names, state)
     for name, item in state.items():
-        object.__setattr__(value, name, item)
+        if hasattr(value, "__dict__") or hasattr(cls, name) or name not in droppable:
+            object.__setattr__(value, name, item)
     for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         if field.name in state:
             continue
@@ -130,7 +135,19 @@ def _load_record(cls: Any, state: dict[str, Any]) -> Any:
             object.__setattr__(value, field.name, field.default)
         elif field.init:
             raise ValueError(f"the stored {cls.__name__} has no field {field.name!r}")
+    for attribute in getattr(cls, "__attrs_attrs__", ()):
+        if attribute.name not in state and (attribute.init or attribute.default is not sys.modules["attr"].NOTHING):
+            object.__setattr__(value, attribute.name, _attrs_default(attribute, value))
     return value
+
+
+def _attrs_default(attribute: Any, value: object) -> object:
+    attr, default = sys.modules["attr"], attribute.default
+    if default is attr.NOTHING:
+        raise ValueError(f"the stored {type(value).__name__} has no field {attribute.name!r}")
+    if isinstance(default, attr.Factory):
+        default = default.factory(value) if default.takes_self else default.factory()
+    return attribute.converter(default) if attribute.converter else default
 
 
 def _load_pydantic(cls: Any, state: dict[str, Any]) -> Any:
