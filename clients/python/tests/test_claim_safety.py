@@ -51,6 +51,12 @@ def test_refused(
     assert not is_claimed(claimlock_service, name)
 
 
+def test_scope_is_text(claimlock_client: Claimlock, name: str) -> None:
+    user_id: Any = 42
+    with pytest.raises(TypeError, match=r"scope=str\("):
+        claimlock_client.begin(Request(name, scope=user_id, on_lease_over="take_over"))
+
+
 class Account:
     def charge(this) -> int:
         return 1

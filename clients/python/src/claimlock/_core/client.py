@@ -122,6 +122,8 @@ class Core:
         """Requests a claim."""
         rules.required_policy(request.on_lease_over)
         rules.check_scope(request.scope)
+        if not isinstance(request.scope, str | bytes):
+            raise TypeError(f"scope must be a string, not {type(request.scope).__name__}: write scope=str(user_id)")
         connection = self.connection()
         await connection.transport.pace()
         message = wire.claim_request(request)
