@@ -35,7 +35,7 @@ import claimlock.fastapi
 import claimlock.flask
 import claimlock.wsgi
 from claimlock import Claimlock
-from claimlock.http import handler_body
+from claimlock._core.util import monitoring
 
 type Post = Callable[..., Any]
 
@@ -228,7 +228,7 @@ def test_authentication_frees_the_key(shop: Shop) -> None:
 
 
 def test_no_free_monitoring_id(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handler_body, "_TOOL_IDS", (handler_body.tool_id(),))
-    monkeypatch.setattr(handler_body, "tool_id", handler_body.tool_id.__wrapped__)
+    monkeypatch.setattr(monitoring, "_TOOL_IDS", (monitoring.tool_id(),))
+    monkeypatch.setattr(monitoring, "tool_id", monitoring.tool_id.__wrapped__)
     with pytest.raises(RuntimeError, match=sys.monitoring.__name__):
         claimlock.flask.idempotent(**shop.options)

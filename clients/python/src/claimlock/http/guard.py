@@ -17,11 +17,12 @@ from .._core.idempotency import transaction
 from .._core.idempotency.credentials import UnfilteredRequest
 from .._core.transport import wire
 from .._core.transport.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
+from .._core.util import monitoring
 from ..aio import AsyncClaim
 from ..client import Claim
 from ..errors import CallFailed, CallPending, ClaimlockError, ErrorKind, Loss, Mismatch
 from ..request import Effect, OnLeaseOver, Request, Response
-from . import handler_body, redirect
+from . import redirect
 from .breaker import breaker_of
 from .client_adapter import ClientAdapter
 from .encoding import negotiate
@@ -76,7 +77,7 @@ class Guard[R, C: Claim | AsyncClaim]:
         self.options = options
         self._adapter = port
         self._response_of = response_of
-        handler_body.tool_id()  # Fails at startup, and not under a claim.
+        monitoring.tool_id()  # Fails at startup, and not under a claim.
 
     def has_key(self, incoming: Incoming[R]) -> bool:
         """Whether the request has a valid key, in which case ``admit`` needs its content."""

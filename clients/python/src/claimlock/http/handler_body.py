@@ -9,13 +9,12 @@ import sys
 from annotationlib import Format
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from types import CodeType, FunctionType
 from typing import Any
 
-# Debuggers, coverage tools and profilers have the lower ones.
-_TOOL_IDS = (3, 4, 5)
-_START = sys.monitoring.events.PY_START
+from .._core.util import monitoring
+
 # These choose a handler method, which may have decorators of its own.
 _DISPATCHERS = ("dispatch", "dispatch_request")
 
@@ -35,19 +34,7 @@ class HandlerBody:
         if (code := _code_of(handler)) is not None:
             self.codes.append(code)
             _current.set(self)
-            sys.monitoring.set_local_events(tool_id(), code, _START)
-
-
-@cache
-def tool_id() -> int:
-    """Registers with ``sys.monitoring`` once."""
-    for candidate in _TOOL_IDS:
-        with suppress(ValueError):
-            sys.monitoring.use_tool_id(candidate, "claimlock")
-            sys.monitoring.register_callback(candidate, _START, _on_start)
-            return candidate
-    owners = ", ".join(str(sys.monitoring.get_tool(each)) for each in _TOOL_IDS)
-    raise RuntimeError(f"idempotency middleware needs a free sys.monitoring tool ID: disable one of {owners}")
+            monitoring.watch(code, sys.monitoring.events.PY_START, _on_start)
 
 
 def _on_start(code: CodeType, offset: int) -> None:

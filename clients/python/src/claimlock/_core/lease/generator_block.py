@@ -6,14 +6,13 @@ block. Throwing into the generator would end it, and the reader would take that 
 """
 
 import asyncio
-import functools
 import inspect
 import sys
 from types import FrameType
 
+from ..util import monitoring
+
 _ASYNC_FRAME = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
-# The IDs that Python does not reserve for debuggers, coverage, profilers or optimizers.
-_TOOL_IDS = (3, 4)
 
 _was_cancelled: dict[FrameType, bool] = {}
 
@@ -35,28 +34,17 @@ def is_at_yield(frame: FrameType) -> bool:
 
 def cancel_on_resume(frame: FrameType) -> bool:
     """Raises ``CancelledError`` in the generator before it runs again. Returns False if no tool ID is free."""
-    if (tool := _tool_id()) is None:
+    try:
+        monitoring.watch(frame.f_code, sys.monitoring.events.PY_RESUME, _on_resume)
+    except RuntimeError:
         return False
     _was_cancelled[frame] = False
-    sys.monitoring.set_local_events(tool, frame.f_code, sys.monitoring.events.PY_RESUME)
     return True
 
 
 def forget(frame: FrameType) -> bool:
     """Undoes ``cancel_on_resume``. Returns whether the generator has been cancelled."""
     return _was_cancelled.pop(frame, False)
-
-
-@functools.cache
-def _tool_id() -> int | None:
-    for tool in _TOOL_IDS:
-        try:
-            sys.monitoring.use_tool_id(tool, "claimlock")
-        except ValueError:
-            continue
-        sys.monitoring.register_callback(tool, sys.monitoring.events.PY_RESUME, _on_resume)
-        return tool
-    return None
 
 
 def _on_resume(*_: object) -> None:
