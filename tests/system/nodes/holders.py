@@ -17,6 +17,7 @@ from support import ROOT
 
 LEASE, PAGE_SECONDS = 30, 0.5
 BODY = base64.b64encode(b"4200 cents").decode()  # That of the stub examples.
+CLAIM = {"body": BODY, "onLeaseOver": "TAKE_OVER"}
 PREPARED = ROOT / "target/nodes"
 LIBRARIES = {
     "python-sync": [*PYTHON, "sync"],
@@ -123,7 +124,7 @@ class LibraryHolder(Holder):
         self.fencing_token = int(lock["fencingToken"])
         for page in itertools.count(1):
             key = self.key(page)
-            if self._expect("claimed", "begin", key, key=key, body=BODY, leaseMs=LEASE * 1000):
+            if self._expect("claimed", "begin", key, key=key, leaseMs=LEASE * 1000, **CLAIM):
                 self.pages.append((page, time.monotonic()))
                 self._expect("completed", "complete", key)
             if self._stopped.wait(PAGE_SECONDS):
@@ -141,7 +142,7 @@ class Contender:
         self._thread.start()
 
     def claim(self, key: str) -> str:
-        outcome = self._library.call("begin", key, key=key, body=BODY)["outcome"]
+        outcome = self._library.call("begin", key, key=key, **CLAIM)["outcome"]
         if outcome == "claimed":
             self.keys_granted.append(key)
         return outcome

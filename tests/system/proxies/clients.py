@@ -71,7 +71,7 @@ class Driver:
         threading.Thread(target=self._read, daemon=True).start()
 
     def once(self, key: str, work: Work) -> None:
-        self._run({"do": "idempotent", "key": key}, work)
+        self._run({"do": "idempotent", "key": key, "onLeaseOver": "TAKE_OVER"}, work)
 
     def lock(self, name: str, work: Work, *, lease: int = 30, wait: int = 0, end_on_close: bool = False) -> None:
         options = {"leaseMs": lease * 1000, "waitMs": wait * 1000, "endOnClose": end_on_close}

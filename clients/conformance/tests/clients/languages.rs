@@ -88,9 +88,12 @@ pub async fn share_http_keys(server: SocketAddr, programs: Vec<Program>) {
 /// another.
 pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) {
     let logs = tempfile::tempdir().unwrap();
-    let endpoint = BTreeMap::from([("CLAIMLOCK_ENDPOINT".to_owned(), format!("http://{server}"))]);
+    let variables = BTreeMap::from([
+        ("CLAIMLOCK_ENDPOINT".to_owned(), format!("http://{server}")),
+        ("CLAIMLOCK_TENANT".to_owned(), String::new()),
+    ]);
     let start = |(name, command): Program| {
-        let driver = Driver::start(&command, &endpoint, &logs.path().join(name));
+        let driver = Driver::start(&command, &variables, &logs.path().join(name));
         (name, driver.unwrap())
     };
     let mut clients: Vec<_> = programs.into_iter().map(start).collect();

@@ -56,7 +56,7 @@ export function storedHeaders(headers: readonly HeaderLine[], filter?: HeaderFil
   });
 }
 
-/** Selects the stored headers to replay. Whoever stored them may have kept a credential. */
+/** Selects the stored headers to replay. The client that stored them may have kept a credential. */
 export function replayedHeaders(headers: readonly HeaderLine[], filter?: HeaderFilter): HeaderLine[] {
   return headers.filter(([name]) => {
     const lower = name.toLowerCase();
