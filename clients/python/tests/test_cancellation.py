@@ -36,7 +36,7 @@ def test_cancellation_leaks_no_grant(
     cancelled = set()
 
     async def main() -> None:
-        async def take(number: int) -> object:
+        async def take(number: int):
             if number % 2:
                 return await async_claimlock_client.lock(f"{name}-{number}")
             return await async_claimlock_client.begin(Request(f"{name}-{number}", on_lease_over="take_over"))
@@ -48,6 +48,10 @@ def test_cancellation_leaks_no_grant(
             await asyncio.wait([taking])
             if taking.cancelled():
                 cancelled.add(number)
+            elif number % 2:
+                await taking.result().release()
+            else:
+                await taking.result().claim.abandon(Effect.UNKNOWN)
             del taking
 
     asyncio.run(main())

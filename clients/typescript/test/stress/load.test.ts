@@ -3,7 +3,7 @@ import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, describe, it } from "node:test";
 import { Claimlock } from "../../src/index.js";
 import type { TestServer } from "../../src/testing.js";
-import { errorOf, pause, runScript, service, unique, until } from "../support.js";
+import { pause, runScript, service, unique, until } from "../support.js";
 
 describe("a client under load", () => {
   let running: TestServer;
@@ -44,14 +44,17 @@ describe("a client under load", () => {
     const lock = await client.lock(resource, { lease: 600_000 });
     const attempt = await client.begin({ key: unique("key"), onLeaseOver: "takeOver", lease: 600_000 });
     assert(attempt.outcome === "claimed");
-    const waiting = Array.from({ length: 1100 }, (_, at) =>
-      errorOf(client.acquireLock({ resource, lockToken: `${unique("waits")}-${at}`, wait: { seconds: 600n } })),
+    // The first waiter may get the lock before the client closes.
+    const waiting = Promise.allSettled(
+      Array.from({ length: 1100 }, (_, at) =>
+        client.acquireLock({ resource, lockToken: `${unique("waits")}-${at}`, wait: { seconds: 600n } }),
+      ),
     );
     // Neither call may queue behind the waiters.
     await Promise.all([attempt.claim.complete(), lock.release()]);
     assert.equal(lock.signal.aborted, false);
     await client.close();
-    await Promise.allSettled(waiting);
+    await waiting;
   });
 
   it("matches pipelined responses", async () => {
