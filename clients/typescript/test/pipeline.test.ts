@@ -3,15 +3,39 @@ import { once } from "node:events";
 import * as http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 import { after, afterEach, before, describe, it } from "node:test";
-import type { MessageInitShape } from "@bufbuild/protobuf";
+import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { Code, ConnectError, type ConnectRouter } from "@connectrpc/connect";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { Claimlock, ClaimlockError, proto, StoredResponse } from "../src/index.js";
 import { TestProxy, type TestServer } from "../src/testing.js";
+import { encode } from "../src/transport/encode.js";
 import { errorOf, freePort, service, unique, until } from "./support.js";
 
 type PipelineAnswer = MessageInitShape<typeof proto.PipelineResponseSchema>;
+
+it("encodes requests as toBinary does", () => {
+  const schema = proto.PipelineRequestSchema;
+  // Lengths around each varint size, the small-message limit and the end of the shared buffer.
+  const lengths = [0, 1, 63, 64, 127, 128, 4000, 5450, 8180, 16_383, 16_384, 70_000];
+  const numbers = [0, 127, 128, 2 ** 31 - 1, -1];
+  const messages = lengths.flatMap((length) =>
+    numbers.flatMap((status) => {
+      const [key, body] = [`${"é".repeat(length)}\ud800`.slice(0, length * 2), Buffer.alloc(length, status)];
+      const calls: MessageInitShape<typeof schema>["call"][] = [
+        { case: "claim", value: { key, request: { case: "body", value: body }, lease: {}, onLeaseOver: status } },
+        { case: "complete", value: { response: { status, headers: [{}, { name: key }], body } } },
+        { case: "abandon", value: { reason: key, keepCheckpoint: status > 0 } },
+      ];
+      return calls.map((call) =>
+        create(schema, { requestId: (BigInt(status) * BigInt(length) ** 2n) / 2n, call, tracestate: "" }),
+      );
+    }),
+  );
+  for (const [index, bytes] of messages.map((message) => encode(schema, message)).entries()) {
+    assert.equal(Buffer.compare(bytes, toBinary(schema, messages[index] ?? assert.fail())), 0, `message ${index}`);
+  }
+});
 
 describe("pipelined calls", () => {
   let running: TestServer;

@@ -72,7 +72,7 @@ export class KeepAliveStream {
     if (this.#isEnded) {
       return Promise.resolve(undefined);
     }
-    this.#stream.send(message.requestId, toBinary(KeepAliveRequestSchema, message));
+    this.#stream.send(Number(message.requestId), toBinary(KeepAliveRequestSchema, message));
     return new Promise((resolve) => {
       this.#pending.set(message.requestId, { sent: now(), resolve });
       if (this.#pending.size === 1) {

@@ -41,7 +41,7 @@ export class GrpcStream {
   #listener: GrpcStreamListener | undefined;
   #stream: http2.ClientHttp2Stream | undefined;
   /** Keyed by request ID. */
-  readonly #unsent = new Map<bigint, Uint8Array>();
+  readonly #unsent = new Map<number, Uint8Array>();
   /** Chunks of an incomplete message. */
   #read: Buffer[] = [];
   #bytesRead = 0;
@@ -70,7 +70,7 @@ export class GrpcStream {
   }
 
   /** Queues a message. Messages queued in the same tick are written as one batch. */
-  send(id: bigint, message: Uint8Array): void {
+  send(id: number, message: Uint8Array): void {
     // Otherwise a flush is already scheduled, or follows when the stream opens or drains.
     if (this.#unsent.set(id, message).size === 1 && this.#stream !== undefined) {
       process.nextTick(() => this.#flush());
@@ -78,7 +78,7 @@ export class GrpcStream {
   }
 
   /** Removes a queued message. Returns false if it was already sent. */
-  cancelUnsent(id: bigint): boolean {
+  cancelUnsent(id: number): boolean {
     return this.#unsent.delete(id);
   }
 

@@ -12,12 +12,12 @@ import {
   CoordinationService,
   type PipelineRequest,
   PipelineRequestSchema,
-  type PipelineResponse,
   PipelineResponseSchema,
 } from "../gen/claimlock/v1/coordination_pb.js";
 import { onAbort, type Signal } from "../util/signals.js";
 import { DeadlineTimer, now, toWire } from "../util/time.js";
 import type { Connection } from "./connection.js";
+import { encode } from "./encode.js";
 import {
   CREDENTIAL_INVALID,
   DRAINING,
@@ -40,7 +40,7 @@ const IDLE_TIMEOUT = 30_000;
 const MAX_WAITERS_PER_STREAM = 9_000;
 
 /** A response, an error, or undefined to fall back to a unary RPC. */
-type CallResult = PipelineResponse["result"] | ClaimlockError | undefined;
+type CallResult<O extends DescMessage = DescMessage> = MessageShape<O> | ClaimlockError | undefined;
 
 /**
  * Multiplexes calls over Pipeline streams. Calls that do not wait share one stream. Waiting calls use others, so that
@@ -54,7 +54,8 @@ export class Pipeline {
   readonly #headers: () => Record<string, string>;
   #stream: CallStream | undefined;
   #waiterStreams: CallStream[] = [];
-  #lastRequestId = 0n;
+  /** Not a bigint, which is slow as the key of a map. */
+  #lastRequestId = 0;
   #unaryUntil = 0;
 
   constructor(connection: Connection, headers: () => Record<string, string>) {
@@ -63,26 +64,21 @@ export class Pipeline {
   }
 
   /** Sends one attempt of a call. Returns undefined if it must be sent as a unary RPC instead. */
-  async send<I extends DescMessage, O extends DescMessage>(
+  send<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
     trace: Record<string, string>,
     deadline: number,
     signal: Signal | undefined,
-  ): Promise<MessageShape<O> | ClaimlockError | undefined> {
+  ): Promise<CallResult<O>> | CallResult<O> {
     if (now() < this.#unaryUntil) {
       return undefined;
     }
-    this.#lastRequestId += 1n;
-    const call = { case: method.localName, value: message } as unknown as PipelineRequest["call"];
+    this.#lastRequestId += 1;
     const stream = waits(message) ? this.#waiterStream() : this.#mainStream();
-    const result = await stream.send(this.#lastRequestId, call, trace, deadline, signal);
-    if (result === undefined || result instanceof ClaimlockError) {
-      return result;
-    }
-    return result.case === method.localName
-      ? (result.value as unknown as MessageShape<O>)
-      : unknownOutcome(method.name);
+    return stream.send(this.#lastRequestId, method, message, trace, deadline, signal) as
+      | Promise<CallResult<O>>
+      | CallResult<O>;
   }
 
   #mainStream(): CallStream {
@@ -117,8 +113,10 @@ function waits(message: object): boolean {
 }
 
 interface PendingCall {
+  readonly method: DescMethodUnary;
   readonly deadline: number;
-  readonly settle: (result: CallResult) => void;
+  readonly resolve: (result: CallResult) => void;
+  readonly unlisten: (() => void) | undefined;
 }
 
 /** One stream, and the calls in flight on it. */
@@ -126,7 +124,7 @@ class CallStream implements GrpcStreamListener {
   #isRetired = false;
   readonly #connection: Connection;
   readonly #stream: GrpcStream;
-  readonly #pending = new Map<bigint, PendingCall>();
+  readonly #pending = new Map<number, PendingCall>();
   /** One timer for the earliest deadline. A timer per call would dominate the cost. */
   readonly #deadlineTimer: DeadlineTimer;
   #nextDeadline = Number.POSITIVE_INFINITY;
@@ -147,8 +145,9 @@ class CallStream implements GrpcStreamListener {
   }
 
   send(
-    requestId: bigint,
-    call: PipelineRequest["call"],
+    requestId: number,
+    method: DescMethodUnary,
+    value: object,
     { traceparent, tracestate }: Record<string, string>,
     deadline: number,
     signal?: Signal,
@@ -163,11 +162,11 @@ class CallStream implements GrpcStreamListener {
     const timeout = toWire(Math.min(Math.max(1, left), MAX_TIMEOUT), "timeout");
     let message: Uint8Array;
     try {
-      message = toBinary(PipelineRequestSchema, {
+      message = encode(PipelineRequestSchema, {
         $typeName: PipelineRequestSchema.typeName,
-        requestId,
+        requestId: BigInt(requestId),
         timeout,
-        call,
+        call: { case: method.localName, value } as PipelineRequest["call"],
         traceparent,
         tracestate,
       });
@@ -180,12 +179,8 @@ class CallStream implements GrpcStreamListener {
     this.#wasUsed = true;
     this.#stream.send(requestId, message);
     return new Promise((resolve) => {
-      const unlisten = onAbort(signal, () => this.#cancel(requestId, new Cancelled(signal?.reason)));
-      const settle = (result: CallResult) => {
-        unlisten();
-        resolve(result);
-      };
-      this.#pending.set(requestId, { deadline, settle });
+      const unlisten = signal && onAbort(signal, () => this.#cancel(requestId, new Cancelled(signal.reason)));
+      this.#pending.set(requestId, { method, deadline, resolve, unlisten });
       if (deadline < this.#nextDeadline) {
         this.#nextDeadline = deadline;
         this.#deadlineTimer.set(deadline);
@@ -216,8 +211,13 @@ class CallStream implements GrpcStreamListener {
       // In-flight calls finish here. New calls open a new stream with the current credential.
       this.#isRetired = true;
     }
-    const settled = result.case === "error" ? fromCallError(result.value) : result;
-    this.#settle(requestId, isCredentialError ? undefined : settled);
+    const id = Number(requestId);
+    const method = this.#pending.get(id)?.method;
+    if (result.case === "error") {
+      this.#settle(id, isCredentialError ? undefined : fromCallError(result.value));
+    } else if (method !== undefined) {
+      this.#settle(id, result.case === method.localName ? result.value : unknownOutcome(method.name));
+    }
   }
 
   onEnd(failure: ClaimlockError | undefined): void {
@@ -263,7 +263,7 @@ class CallStream implements GrpcStreamListener {
     return new ClaimlockError("UNAVAILABLE", `${this.#connection.label}: pipeline stream failed: ${why}`);
   }
 
-  #settle(requestId: bigint, result: CallResult): void {
+  #settle(requestId: number, result: CallResult): void {
     // A cancelled call has already been removed.
     const pending = this.#pending.get(requestId);
     this.#pending.delete(requestId);
@@ -271,13 +271,17 @@ class CallStream implements GrpcStreamListener {
       this.#deadlineTimer.clear();
       this.#nextDeadline = Number.POSITIVE_INFINITY;
     }
-    pending?.settle(result);
+    pending?.unlisten?.();
+    pending?.resolve(result);
   }
 
   /** Fails a call, and either dequeues it or cancels it on the server. */
-  #cancel(requestId: bigint, why: ClaimlockError): void {
+  #cancel(requestId: number, why: ClaimlockError): void {
     if (!this.#stream.cancelUnsent(requestId)) {
-      const cancel = create(PipelineRequestSchema, { requestId, call: { case: "cancel", value: {} } });
+      const cancel = create(PipelineRequestSchema, {
+        requestId: BigInt(requestId),
+        call: { case: "cancel", value: {} },
+      });
       this.#stream.send(requestId, toBinary(PipelineRequestSchema, cancel));
     }
     this.#settle(requestId, why);

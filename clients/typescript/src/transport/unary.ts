@@ -63,7 +63,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
       stream.end(stream.session === undefined ? neverSent(label) : deadlineExceeded(label));
     });
     timer.set(deadline);
-    stream.send(0n, request);
+    stream.send(0, request);
     stream.close();
   });
 }
