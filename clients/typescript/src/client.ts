@@ -193,7 +193,7 @@ export class Claimlock implements AsyncDisposable {
     return this.#runLocked(lock, options, () => work(lock));
   }
 
-  /** Acquires up to 1,000 locks like {@link lock}, one at a time in byte order. On failure, releases all of them. */
+  /** Acquires up to 1,000 locks like {@link lock}, in an order that cannot deadlock. On failure, releases all of them. */
   lockAll<Renew extends boolean = boolean>(
     resources: readonly LockResource[],
     options: LockAllOptions<Renew> = {},

@@ -4,7 +4,8 @@ import type { Database, TransactionOptions } from "./effects/types.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import { WaitBudget } from "./lease/pending-grant.js";
 import { checkOnRead } from "./lease/renewer.js";
-import { type AcquiredLock, acquire, checkFixed } from "./lock.js";
+import { newToken } from "./lease/tokens.js";
+import { type AcquiredLock, acquire, checkFixed, spendToken } from "./lock.js";
 import { detached } from "./transport/trace.js";
 import { checkLockOptions, lockName } from "./transport/wire.js";
 import type { CallOptions, FixedLockGroup, LockOptions, LockResource } from "./types.js";
@@ -14,6 +15,9 @@ import { Cancellation, onAbort } from "./util/signals.js";
 import { now, sleep, throwIfAborted } from "./util/time.js";
 
 const MAX_LOCKS = 1000;
+/** A group of up to this many locks is acquired one at a time. */
+const MAX_UNBATCHED = 16;
+const BATCH_SIZE = 64;
 
 /** One lock of a group, with each form of its name that the caller gave. */
 interface Member extends Pick<LockOptions, "mode" | "maxHolders"> {
@@ -41,22 +45,42 @@ async function acquireMembers(context: Context, members: readonly Member[], opti
   const stop = new AbortController();
   const stopOn = (signal?: AbortSignal) => onAbort(signal, () => stop.abort(signal?.reason));
   const listeners = [stopOn(options.signal)];
-  try {
-    throwIfAborted(options.signal);
-    for (const { names, mode, maxHolders } of members) {
+  const keep = (lock: AcquiredLock, names: readonly string[]) => {
+    locks.push(lock);
+    listeners.push(stopOn(lock.signal));
+    if (lock.signal.aborted) {
+      stop.abort(lock.signal.reason);
+    }
+    names.forEach((name) => void fencingTokens.set(name, lock.fencingToken));
+    if (isFixed) {
+      detached(() => renewUntil(finished, lock)).catch(() => {});
+    }
+  };
+  const acquireSingly = async (rest: readonly Member[]) => {
+    for (const { names, mode, maxHolders } of rest) {
       const request = { ...options, mode, maxHolders, wait: Math.max(0, end - now()), signal: stop.signal };
       const lock = await acquire(context, names[0], request, { rollbacks });
       if (lock instanceof LockHeld) {
         throw lock;
       }
-      locks.push(lock);
-      listeners.push(stopOn(lock.signal));
-      lock.signal.throwIfAborted();
-      names.forEach((name) => void fencingTokens.set(name, lock.fencingToken));
-      if (isFixed) {
-        detached(() => renewUntil(finished, lock)).catch(() => {});
-      }
+      keep(lock, names);
     }
+  };
+  try {
+    throwIfAborted(options.signal);
+    // Equal groups queue for their first lock instead of competing for the others.
+    await acquireSingly(members.slice(0, 1));
+    while (members.length > MAX_UNBATCHED && locks.length < members.length && now() < end && rollbacks.length === 0) {
+      const batch = members.slice(locks.length, locks.length + BATCH_SIZE);
+      const trying = tryBatch(context, batch, { ...options, signal: stop.signal }, keep);
+      context.background.run(() => trying.then((releases) => Promise.allSettled(releases)));
+      rollbacks.push(...(await trying));
+    }
+    if (!stop.signal.aborted) {
+      // Waiting for a lock while a later one may be held could deadlock.
+      await Promise.all(rollbacks);
+    }
+    await acquireSingly(members.slice(locks.length));
     const group = new LockGroup(locks, fencingTokens);
     if (isFixed) {
       await group.renew(undefined, { timeout: options.timeout, signal: stop.signal });
@@ -72,6 +96,39 @@ async function acquireMembers(context: Context, members: readonly Member[], opti
     finished.abort();
     listeners.forEach((unlisten) => void unlisten());
   }
+}
+
+/**
+ * Tries the locks at once, without waiting, and keeps those before the first that is not granted. Returns the releases
+ * of all other tokens: even a refused one may have a request in flight.
+ */
+async function tryBatch(
+  context: Context,
+  batch: readonly Member[],
+  options: LockOptions,
+  keep: (lock: AcquiredLock, names: readonly string[]) => void,
+): Promise<Promise<void>[]> {
+  const tries = batch.map(({ names, mode, maxHolders }) => {
+    const token = newToken();
+    const request = { ...options, mode, maxHolders, token, wait: 0 };
+    const granted = acquire(context, names[0], request, { isSpeculative: true }).then(
+      (lock) => (lock instanceof LockHeld ? undefined : lock),
+      // An error that persists is reported when the lock is requested singly.
+      () => undefined,
+    );
+    return { names, token, granted };
+  });
+  for (const [index, { names, granted }] of tries.entries()) {
+    const lock = await granted;
+    if (lock === undefined) {
+      return tries.slice(index).map(async (later) => {
+        (await later.granted)?.leave();
+        await spendToken(context, later.names[0], later.token);
+      });
+    }
+    keep(lock, names);
+  }
+  return [];
 }
 
 /** Keeps a fixed lock while the rest of its group is awaited. Its signal reports a loss. Rejects once `finished` aborts. */

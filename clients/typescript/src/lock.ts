@@ -21,7 +21,7 @@ import { newToken } from "./lease/tokens.js";
 import { formatTicket, parseTicket } from "./lock-ticket.js";
 import { toLeaseLost, unknownOutcome } from "./transport/failure.js";
 import type { RpcOptions } from "./transport/rpc-client.js";
-import { lockHolder, lockRequest } from "./transport/wire.js";
+import { lockHolder, lockName, lockRequest } from "./transport/wire.js";
 import type { CallOptions, FixedLock, LockOptions } from "./types.js";
 import { CALL_OPTIONS, checkOptions } from "./util/check-options.js";
 import { invalid } from "./util/invalid-argument.js";
@@ -30,12 +30,14 @@ import { fromWire, now, toWire } from "./util/time.js";
 
 const { acquireLock, renewLock, releaseLock } = CoordinationService.method;
 
+type RequestOptions = Pick<RpcOptions, "onOutage" | "isSpeculative">;
+
 /** Acquires a lock, or returns a `LockHeld` that lists its holders. Any rollback is added to `rollbacks`. */
 export async function acquire(
   context: Context,
   resource: string,
   options: LockOptions,
-  { onOutage, rollbacks }: { onOutage?: (error: Error) => void; rollbacks?: Promise<unknown>[] } = {},
+  { rollbacks, ...requestOptions }: RequestOptions & { rollbacks?: Promise<unknown>[] } = {},
 ): Promise<AcquiredLock | LockHeld> {
   const { rpc, background } = context;
   const isTokenOurs = !options.token;
@@ -44,7 +46,7 @@ export async function acquire(
     requestWithRollback(
       background,
       isTokenOurs,
-      () => requestLock(context, resource, { ...options, signal }, message, onOutage),
+      () => requestLock(context, resource, { ...options, signal }, message, requestOptions),
       () => {
         const rollback = rpc.call(releaseLock, create(ReleaseLockRequestSchema, nameOf(message)));
         rollbacks?.push(rollback);
@@ -52,6 +54,15 @@ export async function acquire(
       },
     );
   return checkFixed(options) ? untilClosed(context, options.signal, request) : request(options.signal);
+}
+
+/** Resolves once the server has confirmed that the token does not hold the lock, and never will. */
+export async function spendToken({ rpc }: Context, name: string, lockToken: string): Promise<void> {
+  const request = { tenant: rpc.settings.tenant, resource: lockName(name), lockToken };
+  const { outcome } = await rpc.call(releaseLock, create(ReleaseLockRequestSchema, request));
+  if (outcome.case === undefined) {
+    throw unknownOutcome("ReleaseLock");
+  }
 }
 
 /** Returns whether the options request a fixed lease, and throws if they conflict with it. */
@@ -89,7 +100,7 @@ async function requestLock(
   resource: string,
   options: LockOptions,
   message: WireAcquireLockRequest,
-  onOutage?: (error: Error) => void,
+  requestOptions: RequestOptions,
 ): Promise<AcquiredLock | LockHeld> {
   const { timeout, signal, wait } = options;
   const waiting = WaitBudget.forLock(wait);
@@ -97,7 +108,7 @@ async function requestLock(
   for (;;) {
     const withWait = { ...message, wait: waiting.nextWait() };
     const sent = now();
-    const callOptions = { timeout, signal, waitEnd: waiting.end, isGranted: first !== undefined, onOutage };
+    const callOptions = { timeout, signal, waitEnd: waiting.end, isGranted: first !== undefined, ...requestOptions };
     const { outcome } = await afterGrant(first, context.rpc.call(acquireLock, withWait, callOptions));
     switch (outcome.case) {
       case "acquired": {

@@ -35,6 +35,8 @@ export interface RpcOptions {
   waitEnd?: number | undefined;
   /** Whether the client already has the grant that it requests. */
   isGranted?: boolean;
+  /** Make one attempt, outside the concurrency limit. */
+  isSpeculative?: boolean | undefined;
   /** Fail instead of waiting for a slot under the concurrency limit. */
   shedsAtOnce?: boolean;
   /** False for a background retry, which must let the process exit. */
@@ -96,7 +98,7 @@ export class RpcClient {
     options: RpcOptions = {},
   ): Promise<MessageShape<O>> {
     const { timeout = this.settings.callTimeout, signal, waitEnd, isGranted, shedsAtOnce, onOutage } = options;
-    const { keepsAlive = true } = options;
+    const { keepsAlive = true, isSpeculative } = options;
     const bytes = bytesIn(message);
     this.#check(method.input, message, bytes, timeout, signal);
     const waiting = message as { wait?: Duration };
@@ -108,7 +110,7 @@ export class RpcClient {
     const pipeline = isWatch || !keepsAlive || laneOf(method) === "renewals" ? undefined : this.#pipeline;
     const acquires = !isWatch && "wait" in method.input.field;
     let reportedAt = started;
-    const isNewWork = acquires && waits === 0 && waitEnd === undefined && !isGranted;
+    const isNewWork = acquires && waits === 0 && waitEnd === undefined && !isGranted && !isSpeculative;
     const limiter = isNewWork && this.settings.loadShedding ? this.#limiter : undefined;
     let earlier: ClaimlockError | undefined;
     const updateWait = () => {
@@ -177,7 +179,7 @@ export class RpcClient {
       if (result.reason === OVERLOADED && waitEnd !== undefined) {
         retries.extend(Math.min(now() + (result.retryAfter ?? 0), waitEnd));
       }
-      const pause = isRetryable && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
+      const pause = isRetryable && !isSpeculative && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
       const isOverload = result.reason === OVERLOADED || (isTimeout(result) && this.#limiter.isActive(now()));
       if (pause === undefined || (isOverload && limiter?.mayRetry() === false)) {
         const noResponse = isTimeout(failure) || (failure.kind === "UNAVAILABLE" && failure.reason === "");
