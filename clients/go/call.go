@@ -51,6 +51,13 @@ func notNewWork(ctx context.Context, wait time.Duration) context.Context {
 	return context.WithValue(ctx, waitEndKey{}, time.Now().Add(wait))
 }
 
+type speculativeKey struct{}
+
+// speculative gives each call one attempt, outside the limiter.
+func speculative(ctx context.Context) context.Context {
+	return context.WithValue(notNewWork(ctx, 0), speculativeKey{}, true)
+}
+
 type shedKey struct{}
 
 // shedAtOnce makes calls over the concurrency limit fail without waiting for a slot.
@@ -138,7 +145,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
 		spendsBudget := isOverload(failure) || failure.Code == codes.DeadlineExceeded && c.limiter.isActive(time.Now())
-		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
+		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime || ctx.Value(speculativeKey{}) != nil ||
 			limited && spendsBudget && !c.limiter.mayRetry() {
 			return sent, c.limiter.explain(time.Now(), method, last)
 		}

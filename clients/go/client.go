@@ -162,7 +162,10 @@ func (c *Client) background(ctx context.Context, task func(context.Context) erro
 
 // detached runs a background task and waits for it until ctx is done and releaseWait has passed.
 func (c *Client) detached(ctx context.Context, task func(context.Context) error) error {
-	result := c.background(ctx, task)
+	return awaitTask(ctx, c.background(ctx, task))
+}
+
+func awaitTask(ctx context.Context, result <-chan error) error {
 	select {
 	case err := <-result:
 		return err

@@ -3,6 +3,7 @@ package claimlock
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"maps"
@@ -11,7 +12,11 @@ import (
 	"time"
 )
 
-const maxGroupSize = 1000
+const (
+	maxGroupSize = 1000
+	maxUnbatched = 16 // A group of up to this many locks is acquired one at a time.
+	batchSize    = 64
+)
 
 // A Resource is one lock of a group. Shared and MaxHolders are as in [LockOptions].
 type Resource struct {
@@ -32,7 +37,7 @@ type LockGroup struct {
 	loss   error // Guarded by client.mu.
 }
 
-// LockAll acquires all of up to 1,000 locks, or none. It takes them one at a time in a fixed order, which prevents
+// LockAll acquires all of up to 1,000 locks, or none. It waits for them in a fixed order, which prevents
 // deadlocks, and options.Wait is the total for all. Equal resources are one lock, and an empty group is never lost.
 // Token, HoldAtLeast, Shared and MaxHolders must not be set in options.
 // ctx limits only the wait; the caller must call [LockGroup.Release].
@@ -115,22 +120,79 @@ func (g *LockGroup) acquire(ctx context.Context, resources []Resource, options L
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	start, budget := time.Now(), options.Wait
-	for _, r := range resources {
-		options.Shared, options.MaxHolders = r.Shared, r.MaxHolders
+	use := lockUse{runsWork: runsWork, inGroup: true}
+	keep := func(l *Lock) {
+		g.locks = append(g.locks, l)
+		context.AfterFunc(l.Context(), cancel)
+	}
+	for batching := len(resources) > maxUnbatched; len(g.locks) < len(resources); {
+		rest := resources[len(g.locks):]
+		// Equal groups queue for their first lock instead of competing for the others.
+		if batching && len(g.locks) > 0 && (budget == 0 || time.Since(start) < budget) {
+			var err error
+			if batching, err = g.client.tryBatch(ctx, rest[:min(len(rest), batchSize)], options, use, keep); err != nil {
+				return err
+			}
+			continue
+		}
+		options.Shared, options.MaxHolders = rest[0].Shared, rest[0].MaxHolders
 		if budget > 0 {
 			options.Wait = max(budget-time.Since(start), 1) // Zero would be unlimited.
 		}
-		l, err := g.client.lock(ctx, context.Background(), r.Name, options, lockUse{runsWork: runsWork, inGroup: true})
+		l, err := g.client.lock(ctx, context.Background(), rest[0].Name, options, use)
 		if err != nil {
 			return err
 		}
-		g.locks = append(g.locks, l)
-		context.AfterFunc(l.Context(), cancel)
+		keep(l)
 	}
 	if options.FixedLease {
 		return g.Renew(ctx, 0) // The caller gets the whole lease of every lock.
 	}
 	return nil
+}
+
+// tryBatch tries the locks at once, without waiting, keeps those before the first that is not granted, and reports
+// whether that is all of them. It releases all other tokens: even a refused one may have a request in flight. It fails
+// unless the server confirms that, because waiting for a lock while a later one may be held could deadlock.
+func (c *Client) tryBatch(ctx context.Context, batch []Resource, options LockOptions, use lockUse, keep func(*Lock)) (bool, error) {
+	if !c.enter(&c.tasks) { // Close waits for the releases.
+		return false, ErrClosed
+	}
+	defer c.tasks.Done()
+	tokens, tries := make([]string, len(batch)), make([]func() *Lock, len(batch))
+	for i, r := range batch {
+		tokens[i] = rand.Text()
+		options := options
+		options.Shared, options.MaxHolders, options.Token, options.Wait = r.Shared, r.MaxHolders, tokens[i], NoWait
+		tries[i] = sync.OnceValue(func() *Lock {
+			// An error that persists is reported when the lock is requested singly.
+			l, _ := c.lock(speculative(ctx), context.Background(), r.Name, options, use)
+			return l
+		})
+		go tries[i]()
+	}
+	kept := 0
+	for ; kept < len(batch) && tries[kept]() != nil; kept++ {
+		keep(tries[kept]())
+	}
+	if kept == len(batch) {
+		return true, nil
+	}
+	released := make(chan error, 1)
+	c.tasks.Go(func() {
+		released <- cmp.Or(concurrently(len(batch)-kept, func(i int) error {
+			if l := tries[kept+i](); l != nil {
+				l.lease.working.Store(false)
+				l.lease.lose(errReleased)
+			}
+			return c.spendToken(context.WithoutCancel(ctx), batch[kept+i].Name, tokens[kept+i])
+		})...)
+	})
+	err := awaitTask(ctx, released)
+	if c.closing.Err() != nil {
+		return false, ErrClosed
+	}
+	return false, cmp.Or(ctx.Err(), err)
 }
 
 // deliver leaves fixed leases to the caller. It is atomic, so that Close releases either all of them or none.
@@ -218,10 +280,14 @@ func (g *LockGroup) releaseAll(ctx context.Context) error {
 
 // each makes a call for all locks concurrently.
 func (g *LockGroup) each(call func(*Lock) error) []error {
+	return concurrently(len(g.locks), func(i int) error { return call(g.locks[i]) })
+}
+
+func concurrently(count int, call func(int) error) []error {
 	var calls sync.WaitGroup
-	errs := make([]error, len(g.locks))
-	for i, l := range g.locks {
-		calls.Go(func() { errs[i] = call(l) })
+	errs := make([]error, count)
+	for i := range count {
+		calls.Go(func() { errs[i] = call(i) })
 	}
 	calls.Wait()
 	return errs

@@ -294,6 +294,14 @@ func (l *Lock) release(ctx context.Context) (time.Duration, error) {
 	return released.GetFreeIn().AsDuration(), outcomeError("ReleaseLock", err, released != nil, response.GetLost())
 }
 
+// spendToken returns nil once the server has confirmed that the token does not hold the lock, and never will.
+func (c *Client) spendToken(ctx context.Context, name, token string) error {
+	request := &pb.ReleaseLockRequest{Tenant: c.tenant, Resource: resourceOf(name), LockToken: token}
+	var response pb.ReleaseLockResponse
+	_, err := c.call(ctx, pb.CoordinationService_ReleaseLock_FullMethodName, request, &response)
+	return outcomeError("ReleaseLock", err, response.Outcome != nil, nil)
+}
+
 // Renew extends the lock to lease from now, or to its original lease if that is zero, and returns the time left. It never
 // shortens a lease. It returns [ErrLeaseLost] as soon as the lock is lost; after any other error, the lock remains valid
 // until it expires. It is safe for concurrent use.
