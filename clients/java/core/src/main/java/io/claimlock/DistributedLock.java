@@ -50,7 +50,7 @@ public final class DistributedLock extends Lease implements Fenceable {
    * Acquires a lock, or throws.
    *
    * @param group null, or the context of a group's acquisition, which cancels the call. The group
-   *     must {@link #deliver} its locks.
+   *     must {@link #deliver} its locks. It sets a token only for a speculative try.
    */
   static DistributedLock acquire(
       Session session, LockOptions options, boolean failsOnOutage, Context group) {
@@ -71,6 +71,7 @@ public final class DistributedLock extends Lease implements Fenceable {
             session.rpc.callTimeout);
     call.failsOnOutage = failsOnOutage;
     call.cancellation = group;
+    call.isSpeculative = group != null && !isOwnToken;
     Runnable rollback =
         () -> {
           // A caller's token may belong to work that is still running.
@@ -340,6 +341,18 @@ public final class DistributedLock extends Lease implements Fenceable {
       releaseEvenIfLost();
     } else {
       finish();
+    }
+  }
+
+  /**
+   * Returns once the server has confirmed that the token does not hold the lock, and never will.
+   */
+  static void spendToken(Session session, LockOptions options) {
+    var request = options.request.toBuilder().setTenant(session.tenant).build();
+    try {
+      session.end(() -> release(session, request, new LossSpan()));
+    } catch (LeaseLostException e) {
+      // It was never granted, or has expired.
     }
   }
 

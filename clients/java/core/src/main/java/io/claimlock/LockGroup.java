@@ -2,20 +2,26 @@ package io.claimlock;
 
 import static com.google.common.util.concurrent.Uninterruptibles.tryAcquireUninterruptibly;
 import static java.util.concurrent.CompletableFuture.runAsync;
+import static java.util.concurrent.CompletableFuture.supplyAsync;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import io.grpc.Context;
+import io.grpc.Context.CancellableContext;
 import java.time.Duration;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.TreeMap;
+import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Executor;
 import java.util.concurrent.Semaphore;
 import java.util.function.Consumer;
 
@@ -30,26 +36,37 @@ public final class LockGroup implements AutoCloseable, Fenceable {
   private static final int MAX_LOCKS = 1000;
   private static final int MAX_PARALLEL_CALLS = 64;
 
+  /** A group of up to this many locks is acquired one at a time. */
+  private static final int MAX_UNBATCHED = 16;
+
   private final List<DistributedLock> locks = new ArrayList<>();
   private final Map<String, Long> fencingTokens = new HashMap<>();
   private final CompletableFuture<LeaseLostException> firstLoss = new CompletableFuture<>();
   private LeaseLostException loss;
 
   LockGroup(Session session, Collection<LockOptions> resources, Duration maxWait) {
-    Collection<LockOptions> sorted = sortedAndDistinct(resources);
+    var sorted = List.copyOf(sortedAndDistinct(resources));
     long deadline = Durations.now() + Durations.nanos(Durations.toProto(maxWait));
     var waiting = Context.current().fork().withCancellation();
     var _ = firstLoss.thenAccept(waiting::cancel);
     var tokens = new HashMap<String, Long>();
     var fixed = new ArrayList<DistributedLock>();
     try {
-      for (LockOptions options : sorted) {
+      for (boolean isBatching = sorted.size() > MAX_UNBATCHED; locks.size() < sorted.size(); ) {
+        int next = locks.size();
         var left = Duration.ofNanos(Math.max(0, deadline - Durations.now()));
-        var lock = DistributedLock.acquire(session, options.maxWait(left), false, waiting);
-        locks.add(lock);
-        lock.whenLost().thenAccept(firstLoss::complete);
+        // Equal groups queue for their first lock instead of competing for the others.
+        if (isBatching && next > 0 && left.isPositive()) {
+          int end = Math.min(next + MAX_PARALLEL_CALLS, sorted.size());
+          isBatching = tryBatch(session, sorted.subList(next, end), waiting);
+        } else {
+          keep(DistributedLock.acquire(session, sorted.get(next).maxWait(left), false, waiting));
+        }
+      }
+      for (int i = 0; i < locks.size(); i++) {
+        var lock = locks.get(i);
         tokens.put(lock.resource(), lock.fencingToken());
-        if (options.isFixed) {
+        if (sorted.get(i).isFixed) {
           fixed.add(lock);
         }
       }
@@ -69,6 +86,58 @@ public final class LockGroup implements AutoCloseable, Fenceable {
     for (LockOptions options : resources) {
       fencingTokens.put(options.name, tokens.get(options.request.getResource()));
     }
+  }
+
+  private void keep(DistributedLock lock) {
+    locks.add(lock);
+    lock.whenLost().thenAccept(firstLoss::complete);
+  }
+
+  /**
+   * Tries the locks at once, without waiting, keeps those before the first that is not granted, and
+   * returns whether that is all of them. Releases all other tokens: even a refused one may have a
+   * request in flight. Throws unless the server confirms that, because waiting for a lock while a
+   * later one may be held could deadlock.
+   */
+  private boolean tryBatch(Session session, List<LockOptions> batch, CancellableContext waiting) {
+    record Try(LockOptions options, CompletableFuture<DistributedLock> granted) {}
+    Executor threads = task -> session.listeners.execute(StepSpan.inCurrentTrace.apply(task));
+    var tries = new ArrayDeque<Try>();
+    for (LockOptions member : batch) {
+      var options = member.token(UUID.randomUUID().toString());
+      var granted =
+          supplyAsync(() -> DistributedLock.acquire(session, options, false, waiting), threads);
+      // An error that persists is reported when the lock is requested singly.
+      tries.add(new Try(options, granted.exceptionally(_ -> null)));
+    }
+    try {
+      while (!tries.isEmpty() && tries.peek().granted.get() != null) {
+        keep(tries.remove().granted.join());
+      }
+    } catch (InterruptedException e) {
+      Thread.currentThread().interrupt();
+      waiting.cancel(null);
+    } catch (ExecutionException e) {
+      throw new AssertionError(e);
+    }
+    var releases = new ArrayList<CompletableFuture<Void>>();
+    for (Try later : tries) {
+      Runnable release =
+          () -> {
+            Optional.ofNullable(later.granted.join()).ifPresent(Lease::finish);
+            DistributedLock.spendToken(session, later.options);
+          };
+      releases.add(runAsync(release, threads));
+    }
+    try {
+      CompletableFuture.allOf(releases.toArray(CompletableFuture<?>[]::new)).join();
+    } catch (CompletionException e) {
+      if (Thread.currentThread().isInterrupted()) {
+        throw Rpc.interrupted();
+      }
+      throw e.getCause() instanceof RuntimeException cause ? cause : e;
+    }
+    return tries.isEmpty();
   }
 
   private static Collection<LockOptions> sortedAndDistinct(Collection<LockOptions> resources) {

@@ -189,6 +189,9 @@ final class Rpc {
     /** Whether any outage ends a wait within the call timeout, so that it can be reported. */
     boolean failsOnOutage;
 
+    /** Whether to make only one attempt, outside the concurrency limit. */
+    boolean isSpeculative;
+
     /** Whether the latest attempt got as far as a connection. */
     private volatile boolean wasSent;
 
@@ -216,7 +219,7 @@ final class Rpc {
     }
 
     private R sendWithRetries(long wait, boolean isNewWork, boolean isRenewal) {
-      boolean isLimited = isNewWork && limiter != null;
+      boolean isLimited = isNewWork && !isSpeculative && limiter != null;
       long started = now();
       long limit = started + wait + timeout;
       long lastContact = started;
@@ -275,7 +278,7 @@ final class Rpc {
         }
         // An earlier failure says more than a timeout.
         failure = failure != null && latest.kind() == Kind.DEADLINE_EXCEEDED ? failure : latest;
-        if (!isRetryable(latest, source, channel, bearer)) {
+        if (isSpeculative || !isRetryable(latest, source, channel, bearer)) {
           throw failure;
         }
         long retryAfter = latest.retryAfter().map(Duration::toNanos).orElse(0L);
