@@ -1,7 +1,7 @@
 //! The low-level RPC methods, with deadlines and retries.
 
 use crate::backoff::{RetrySchedule, attempt_deadline};
-use crate::credential::TRACE_HEADERS;
+use crate::credential::{TRACE_HEADERS, TraceHeaders};
 use crate::failure::{Failure, FailureKind};
 use crate::limiter::{Limiter, Slot};
 use crate::proto;
@@ -86,9 +86,11 @@ macro_rules! calls {
                             was_sent.store(true, Ordering::Relaxed);
                         }
                         let _wait = Duration::ZERO $(+ time::from_wire(request.$wait))?;
+                        let service = stringify!($service).trim_end_matches("Client");
+                        let (span, trace) = client.start_span(service, stringify!($request).trim_end_matches("Request"));
                         $(let started = Instant::now();
-                        if bypass.is_none() && let Some(response) = client.call_pipelined(deadline, || Call::$call(request.clone())).await {
-                            return match response? {
+                        if bypass.is_none() && let Some(response) = client.call_pipelined(deadline, &trace, || Call::$call(request.clone())).await {
+                            return match span.end(response)? {
                                 Outcome::$call(response) => Ok(response),
                                 _ => Err(Failure::unknown_outcome(stringify!($method))),
                             };
@@ -98,13 +100,13 @@ macro_rules! calls {
                         if client.shared.pipeline.is_some() && !_wait.is_zero() {
                             set_wait(&mut request, _wait.saturating_sub(started.elapsed()));
                         })?
-                        let response = client.call_unary(deadline, _wait, bypass, request, |channel, request| async move {
+                        let response = client.call_unary(deadline, _wait, bypass, trace, request, |channel, request| async move {
                             let mut stub = $service::new(channel)
                                 .max_decoding_message_size(MAX_MESSAGE)
                                 .max_encoding_message_size(MAX_MESSAGE);
                             stub.$method(request).await
                         });
-                        response.await.map(Response::into_inner)
+                        span.end(response.await).map(Response::into_inner)
                     })
                     .await
                 }
@@ -178,6 +180,7 @@ impl Client {
             deadline,
             Duration::ZERO,
             None,
+            self.trace_headers(),
             request,
             |channel, request| async move { HealthClient::new(channel).check(request).await },
         );
@@ -265,7 +268,8 @@ impl Client {
                         retries.record_contact(time::later(Instant::now(), delay));
                     }
                     let pause = retries.pause(tried, Instant::now(), failure.retry_after);
-                    let has_budget = || !is_overload || limiter.is_none_or(Limiter::may_retry);
+                    let has_budget =
+                        || self.retries && (!is_overload || limiter.is_none_or(Limiter::may_retry));
                     let Some(pause) = pause.filter(|_| has_budget()) else {
                         failure.earlier_attempt_may_have_applied = may_have_applied;
                         return Err(explain(failure));
@@ -297,7 +301,7 @@ impl Client {
                     failure.earlier_attempt_may_have_applied = true;
                     // A proxy may report a timeout at once, so keep the backoff.
                     let pause = retries.pause(tried, Instant::now(), None);
-                    let has_budget = || limiter.is_none_or(Limiter::may_retry);
+                    let has_budget = || self.retries && limiter.is_none_or(Limiter::may_retry);
                     let Some(pause) = pause.filter(|_| limit < deadline && has_budget()) else {
                         return Err(explain(failure));
                     };
@@ -329,11 +333,12 @@ impl Client {
     async fn call_pipelined(
         &self,
         deadline: Instant,
+        trace: &TraceHeaders,
         call: impl FnOnce() -> Call,
     ) -> Option<Result<Outcome, Failure>> {
         let pipeline = self.shared.pipeline.as_ref()?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let pending = pipeline.call(timeout, call(), self.trace_headers());
+        let pending = pipeline.call(timeout, call(), trace.clone());
         let response = match tokio::time::timeout_at(deadline, pending).await {
             Ok(response) => response?,
             Err(_) => return Some(Err(Failure::deadline_exceeded(self.endpoint()))),
@@ -350,6 +355,7 @@ impl Client {
         deadline: Instant,
         wait: Duration,
         bypass: Option<Channel>,
+        trace: TraceHeaders,
         message: M,
         send: impl Fn(Channel, Request<M>) -> S,
     ) -> Result<Response<A>, Failure>
@@ -359,7 +365,7 @@ impl Client {
         let mut request = Request::new(message);
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         self.shared.metadata.apply(request.metadata_mut());
-        for (name, value) in TRACE_HEADERS.into_iter().zip(self.trace_headers()) {
+        for (name, value) in TRACE_HEADERS.into_iter().zip(trace) {
             if let Some(value) = value {
                 request.metadata_mut().insert(name, value);
             }

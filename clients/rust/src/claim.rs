@@ -10,7 +10,7 @@ use crate::effects::progress::{Progress, Unresolved};
 use crate::failure::Failure;
 use crate::internal::ids;
 use crate::keep_alive::{EndOnClose, StreamLease};
-use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
+use crate::lease::{LeaseHandle, LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::DEFAULT_LEASE;
 use crate::proto;
@@ -126,9 +126,21 @@ impl Claim {
     }
 
     /// The request that was granted, with its token.
-    #[cfg(any(feature = "effects", feature = "tower"))]
-    pub(crate) fn message(&self) -> &proto::ClaimRequest {
+    #[must_use]
+    pub fn request(&self) -> &proto::ClaimRequest {
         &self.message
+    }
+
+    /// The server's response.
+    #[must_use]
+    pub fn granted(&self) -> &proto::Claimed {
+        &self.granted
+    }
+
+    /// A handle to the lease, for another task or thread.
+    #[must_use]
+    pub fn lease_handle(&self) -> LeaseHandle {
+        self.progress().lease.clone()
     }
 
     pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {

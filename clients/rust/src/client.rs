@@ -1,5 +1,6 @@
 //! The client, and the state that its clones share.
 
+use crate::call_span::CallSpan;
 use crate::credential::{CallMetadata, TRACE_HEADERS, TraceHeaders, trace_header};
 use crate::environment;
 use crate::failure::{Failure, FailureKind};
@@ -26,13 +27,16 @@ pub struct Client {
     pub(crate) waits_for_slot: bool,
     /// Whether a waiting call keeps retrying, beyond the call timeout, while the store is unavailable.
     pub(crate) waits_through_outages: bool,
+    pub(crate) retries: bool,
     /// The `traceparent` and `tracestate` of an HTTP request. They override [`Settings::traceparent`].
     request_trace: TraceHeaders,
-    pub(crate) trace_context: Option<Arc<TraceContext>>,
+    pub(crate) trace_context: Hook<dyn Fn() -> HashMap<String, String> + Send + Sync>,
+    pub(crate) on_call_span: Hook<dyn Fn(CallSpan) + Send + Sync>,
+    tokens: Hook<dyn Fn() -> String + Send + Sync>,
 }
 
 /// The wrapper keeps `Client` unwind-safe, which is part of its API.
-type TraceContext = AssertUnwindSafe<Box<dyn Fn() -> HashMap<String, String> + Send + Sync>>;
+pub(crate) type Hook<F> = Option<Arc<AssertUnwindSafe<Box<F>>>>;
 
 pub(crate) struct Shared {
     pub(crate) channels: Channels,
@@ -52,6 +56,23 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    fn new(dialer: Dialer, metadata: CallMetadata, pipelines: bool, tenant: String) -> Self {
+        let (channels, metadata) = (Channels::new(dialer), Arc::new(metadata));
+        Self {
+            tenant,
+            names_tenant: false,
+            ignored_variables: Vec::new(),
+            keep_alive: KeepAlive::new(channels.renewals(), metadata.clone()),
+            pipeline: pipelines.then(|| Pipeline::new(channels.primary(), metadata.clone())),
+            limiter: Limiter::default(),
+            channels,
+            metadata,
+            background: TaskTracker::new(),
+            #[cfg(feature = "effects")]
+            late_writes: Default::default(),
+        }
+    }
+
     pub(crate) fn channel(&self) -> Channel {
         self.channels.primary()
     }
@@ -135,34 +156,46 @@ impl Client {
         environment::refuse_ignored_tenant(&settings)?;
         let names_tenant = settings.names_tenant();
         let ignored_variables = environment::ignored_variables(&settings, &files);
-        let channels = Channels::new(Dialer::new(&settings, files)?);
-        let metadata = Arc::new(CallMetadata::new(
+        let dialer = Dialer::new(&settings, files)?;
+        let metadata = CallMetadata::new(
             settings.credential.as_deref(),
             settings.credential_file,
             settings.traceparent,
-        )?);
-        let pipeline = || Pipeline::new(channels.primary(), metadata.clone());
+        )?;
         Ok(Self {
             shared: Arc::new(Shared {
-                tenant: settings.tenant,
                 names_tenant,
                 ignored_variables,
-                keep_alive: KeepAlive::new(channels.renewals(), metadata.clone()),
-                pipeline: settings.pipeline.then(pipeline),
-                limiter: Limiter::default(),
-                channels,
-                metadata,
-                background: TaskTracker::new(),
-                #[cfg(feature = "effects")]
-                late_writes: Default::default(),
+                ..Shared::new(dialer, metadata, settings.pipeline, settings.tenant)
             }),
             call_timeout: settings.call_timeout,
             sheds_load: true,
             waits_for_slot: true,
             waits_through_outages: true,
+            retries: true,
             request_trace: TraceHeaders::default(),
             trace_context: None,
+            on_call_span: None,
+            tokens: None,
         })
+    }
+
+    /// Returns a client that shares no connection or other state with this one. It starts with the
+    /// same credential and certificates, even if their files have become unreadable. See
+    /// [`fork`](crate::fork) for its use in a child process.
+    #[must_use]
+    pub fn with_own_connections(&self) -> Self {
+        let old = &self.shared;
+        let (dialer, metadata) = (old.channels.dialer().copy(), old.metadata.copy());
+        let shared = Arc::new(Shared {
+            names_tenant: old.names_tenant,
+            ignored_variables: old.ignored_variables.clone(),
+            ..Shared::new(dialer, metadata, old.pipeline.is_some(), old.tenant.clone())
+        });
+        Self {
+            shared,
+            ..self.clone()
+        }
     }
 
     /// Returns a clone with a different call timeout.
@@ -183,6 +216,47 @@ impl Client {
             sheds_load,
             ..self.clone()
         }
+    }
+
+    /// Returns a clone that fails a call at once, instead of queueing it, if it would be shed.
+    #[must_use]
+    pub fn without_queueing(&self) -> Self {
+        Self {
+            waits_for_slot: false,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone that makes one attempt at each call, for example to probe the server.
+    #[must_use]
+    pub fn without_retries(&self) -> Self {
+        Self {
+            retries: false,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone whose waits fail once an outage has lasted for the call timeout.
+    #[must_use]
+    pub fn reporting_outages(&self) -> Self {
+        Self {
+            waits_through_outages: false,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone that takes its tokens from `next`, so that a test can predict them. Each must
+    /// be unique: the server treats a repeated token as a retry.
+    #[must_use]
+    pub fn with_tokens(&self, next: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self {
+            tokens: Some(Arc::new(AssertUnwindSafe(Box::new(next)))),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn new_token(&self) -> String {
+        (self.tokens.as_ref()).map_or_else(crate::new_token, |next| next.0())
     }
 
     /// Returns a clone that calls `current` in the caller's task for each call, and sends the

@@ -38,6 +38,7 @@ enum Authorization {
     InFile(PathBuf, Mutex<CachedToken>),
 }
 
+#[derive(Clone)]
 struct CachedToken {
     value: Value,
     read_at: Instant,
@@ -69,6 +70,19 @@ impl CallMetadata {
             authorization,
             traceparent: traceparent.map_err(|_| BadSettings::Unsendable("traceparent"))?,
         })
+    }
+
+    pub(crate) fn copy(&self) -> Self {
+        let authorization = self.authorization.as_ref().map(|it| match it {
+            Authorization::Fixed(value) => Authorization::Fixed(value.clone()),
+            Authorization::InFile(path, cached) => {
+                Authorization::InFile(path.clone(), Mutex::new(locked(cached).clone()))
+            }
+        });
+        Self {
+            authorization,
+            traceparent: self.traceparent.clone(),
+        }
     }
 
     pub(crate) fn apply(&self, metadata: &mut MetadataMap) {

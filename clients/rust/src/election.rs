@@ -170,12 +170,6 @@ impl Client {
         };
         Ok(self.watch_lock(request).await?.holder)
     }
-
-    fn reporting_outages(&self) -> Self {
-        let mut client = self.clone();
-        client.waits_through_outages = false;
-        client
-    }
 }
 
 /// Reports the latest leader of an election. A short term may be skipped.

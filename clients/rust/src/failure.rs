@@ -121,11 +121,16 @@ impl Failure {
         }
     }
 
-    /// An unrecognized outcome, which must never be treated as a grant.
-    pub(crate) fn unknown_outcome(call: &str) -> Self {
-        Self::from(Status::internal(format!(
-            "unknown outcome in {call} response; the client may be older than the server"
-        )))
+    /// The failure for a response to the RPC `call` whose outcome is unrecognized, and so must
+    /// never be treated as a grant. Its reason is `UNKNOWN_OUTCOME`.
+    #[must_use]
+    pub fn unknown_outcome(call: &str) -> Self {
+        let message =
+            format!("unknown outcome in {call} response; the client may be older than the server");
+        Self {
+            reason: "UNKNOWN_OUTCOME".to_owned(),
+            ..Self::from(Status::internal(message))
+        }
     }
 
     /// A request that exceeds the client's message size limit.

@@ -22,9 +22,15 @@ impl HeldLock {
         if !self.is_fixed() {
             return Err(Status::invalid_argument("only a fixed lease can be handed over").into());
         }
-        if let Some(loss) = self.loss() {
-            return Ok(Err(loss));
-        }
+        let ticket = self.loss().map_or_else(|| Ok(self.ticket()), Err);
+        self.leave();
+        Ok(ticket)
+    }
+
+    /// The ticket of [`Self::hand_over`], for a holder that [stops](crate::LeaseHandle::leave) the
+    /// lease itself. It contains the lock token, so keep it secret.
+    #[must_use]
+    pub fn ticket(&self) -> String {
         let tenant = self.granted.tenant.as_deref();
         let tenant = tenant.unwrap_or(&self.client.shared.tenant);
         let mode = match self.message.mode() {
@@ -33,9 +39,7 @@ impl HeldLock {
         };
         let lease_ms = self.lease().as_nanos().div_ceil(1_000_000);
         let (token, resource) = (self.token(), self.resource());
-        let ticket = format!("lock1:{tenant}:{mode}:{lease_ms}:{token}:{resource}");
-        self.leave();
-        Ok(Ok(ticket))
+        format!("lock1:{tenant}:{mode}:{lease_ms}:{token}:{resource}")
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::keep_alive::{EndOnClose, StreamLease};
-use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
+use crate::lease::{LeaseHandle, LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::DEFAULT_LEASE;
 use crate::proto;
@@ -128,6 +128,25 @@ impl HeldLock {
         self.renewer.as_ref().map(|renewer| renewer.stop.clone())
     }
 
+    /// The request that was granted, with its token.
+    #[must_use]
+    pub fn request(&self) -> &proto::AcquireLockRequest {
+        &self.message
+    }
+
+    /// The server's response.
+    #[must_use]
+    pub fn granted(&self) -> &proto::LockAcquired {
+        &self.granted
+    }
+
+    /// A handle to the lease, for another task or thread.
+    #[must_use]
+    pub fn lease_handle(&self) -> LeaseHandle {
+        let renewer = self.renewer.as_ref();
+        renewer.expect("only a consumed lock has none").view()
+    }
+
     /// The lock's name as it was sent, which may be a hash.
     #[must_use]
     pub fn resource(&self) -> &str {
@@ -215,6 +234,14 @@ impl HeldLock {
         self.renewer = None;
     }
 
+    /// Releases the lock in the background, even if it is lost. Use it only if the work has not
+    /// started.
+    pub fn roll_back(&self) {
+        self.lease_handle().leave();
+        let releasing = release(self.client.clone(), release_request(&self.message));
+        self.client.in_background(releasing);
+    }
+
     /// Releases the lock. Returns the remaining `hold_at_least` time, or the [`Loss`] if the lock
     /// was no longer held. An expired fixed lease is not released, so its lock delay applies.
     ///
@@ -246,7 +273,7 @@ impl Drop for HeldLock {
         if self
             .renewer
             .take()
-            .is_some_and(|renewer| renewer.loss().is_none())
+            .is_some_and(|renewer| renewer.loss().is_none() && !renewer.stop.is_cancelled())
         {
             let releasing = release(self.client.clone(), release_request(&self.message));
             self.client.in_background(releasing);

@@ -1,7 +1,10 @@
 //! Background lease renewal and loss detection.
 
+mod handle;
 #[cfg(test)]
 mod tests;
+
+pub use handle::LeaseHandle;
 
 use crate::failure::Failure;
 use crate::keep_alive::StreamLease;
@@ -274,30 +277,12 @@ impl RenewalHandle {
         self.state.borrow().loss()
     }
 
-    pub(crate) fn view(&self) -> LeaseView {
-        LeaseView {
+    pub(crate) fn view(&self) -> LeaseHandle {
+        LeaseHandle {
             state: self.state.clone(),
             stop: self.stop.clone(),
+            stream_lease: self.stream_lease.as_ref().map(Arc::downgrade),
         }
-    }
-}
-
-/// Checks a lease without keeping it renewed.
-#[derive(Clone, Debug)]
-pub(crate) struct LeaseView {
-    state: watch::Receiver<LeaseState>,
-    stop: CancellationToken,
-}
-
-impl LeaseView {
-    /// A lease that is no longer renewed is lost too, because it may have been released.
-    pub(crate) fn loss(&self) -> Option<Loss> {
-        let stopped = self.stop.is_cancelled().then(|| Loss {
-            reason: LossReason::Released,
-            detail: "the holder released the lease or stopped renewing it".to_owned(),
-        });
-        let state = self.state.borrow();
-        state.loss().or(state.completion.clone()).or(stopped)
     }
 }
 

@@ -54,6 +54,7 @@
 
 mod backoff;
 mod call;
+mod call_span;
 mod claim;
 mod client;
 mod connection;
@@ -63,6 +64,7 @@ mod election;
 mod environment;
 mod escape;
 mod failure;
+pub mod fork;
 mod hand_over;
 mod held_lock;
 mod idempotent;
@@ -88,12 +90,14 @@ mod time;
 mod transport;
 
 pub use call::Health;
+pub use call_span::CallSpan;
 pub use claim::{Attempt, Claim};
 pub use client::Client;
 pub use election::{LeadError, Observer};
 pub use failure::{Failure, FailureKind};
 pub use held_lock::HeldLock;
 pub use idempotent::{Idempotency, IdempotentError, WorkError};
+pub use lease::LeaseHandle;
 pub use lease_events::{Loss, LossReason};
 pub use lock::{Acquisition, Lock, LockError, Mode};
 pub use lock_group::{GroupError, LockGroup};

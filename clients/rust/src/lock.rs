@@ -39,19 +39,26 @@ pub struct Lock {
     pub(crate) hold: HoldOptions,
 }
 
+/// Gives access to every field, such as the tenant. The message's `wait` is ignored.
+impl From<proto::AcquireLockRequest> for Lock {
+    fn from(mut message: proto::AcquireLockRequest) -> Self {
+        let sent = resource_name(&message.resource);
+        Self {
+            name: std::mem::replace(&mut message.resource, sent),
+            message,
+            ..Self::default()
+        }
+    }
+}
+
 impl Lock {
     /// Creates a request for an exclusive lock. The name can be any text without control
     /// characters. Unless it is at most 255 printable ASCII characters, its hash is sent.
     pub fn new(resource: impl Into<String>) -> Self {
-        let name = resource.into();
-        Self {
-            message: proto::AcquireLockRequest {
-                resource: resource_name(&name),
-                ..Default::default()
-            },
-            name,
-            ..Self::default()
-        }
+        Self::from(proto::AcquireLockRequest {
+            resource: resource.into(),
+            ..Default::default()
+        })
     }
 
     /// Sets the lock token, which is random by default. Callers with the same token share the lock,
@@ -292,7 +299,7 @@ impl Client {
         }
         let is_generated_token = message.lock_token.is_empty();
         if is_generated_token {
-            message.lock_token = crate::new_token();
+            message.lock_token = self.new_token();
         }
         let releasing = release(self.clone(), release_request(&message));
         let mut pending = PendingGrant::new(self, is_generated_token, releasing);

@@ -129,10 +129,9 @@ impl IdempotencyLayer {
     }
 
     /// Creates a layer with one key space, so anyone who knows a key can receive its response.
-    pub fn shared(mut client: Client, policy: Policy) -> Self {
-        client.waits_for_slot = false;
+    pub fn shared(client: Client, policy: Policy) -> Self {
         Self {
-            client,
+            client: client.without_queueing(),
             scope: None,
             template: crate::Request::default().on_lease_over(policy),
             response_retention: None,

@@ -38,6 +38,21 @@ pub struct Request {
     pub(crate) wait: Duration,
     pub(crate) end_on_close: bool,
     pub(crate) has_placeholder_scope: bool,
+    pub(crate) replays_credentials: bool,
+}
+
+/// Gives access to every field, such as the tenant. The message's `wait` is ignored, and its scope
+/// is not checked.
+impl From<proto::ClaimRequest> for Request {
+    fn from(message: proto::ClaimRequest) -> Self {
+        Self {
+            message,
+            wait: Duration::ZERO,
+            end_on_close: false,
+            has_placeholder_scope: false,
+            replays_credentials: false,
+        }
+    }
 }
 
 impl Default for Request {
@@ -49,15 +64,17 @@ impl Default for Request {
 impl Request {
     /// Creates a request for an idempotency key.
     pub fn new(key: impl Into<String>) -> Self {
-        Self {
-            message: proto::ClaimRequest {
-                key: key.into(),
-                ..Default::default()
-            },
-            wait: Duration::ZERO,
-            end_on_close: false,
-            has_placeholder_scope: false,
-        }
+        Self::from(proto::ClaimRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    }
+
+    /// For the Python client, whose middleware chooses the headers to replay.
+    #[doc(hidden)]
+    pub fn replay_credentials(mut self) -> Self {
+        self.replays_credentials = true;
+        self
     }
 
     /// Sets the key's namespace, such as a user or account ID. With none or an empty one, all callers

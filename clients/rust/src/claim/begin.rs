@@ -59,7 +59,7 @@ impl Client {
         }
         let is_generated_token = message.claim_token.is_empty();
         if is_generated_token {
-            message.claim_token = crate::new_token();
+            message.claim_token = self.new_token();
         }
         let abandoning = abandon(self.clone(), rollback_request(&message));
         let mut pending = PendingGrant::new(self, is_generated_token, abandoning);
@@ -112,7 +112,9 @@ impl Client {
                 }
                 Some(Outcome::InFlight(in_flight)) => Attempt::InFlight(in_flight),
                 Some(Outcome::Replay(mut replay)) => {
-                    replay.response = replay.response.map(without_credentials);
+                    if !request.replays_credentials {
+                        replay.response = replay.response.map(without_credentials);
+                    }
                     Attempt::Replay(replay)
                 }
                 Some(Outcome::Mismatch(mismatch)) => Attempt::Mismatch(mismatch),
@@ -123,6 +125,16 @@ impl Client {
             pending.disarm();
             return Ok(attempt);
         }
+    }
+}
+
+impl Claim {
+    /// Frees the key in the background, as if it had never been granted. Use it only if the work
+    /// has not started.
+    pub fn roll_back(&self) {
+        self.lease_handle().leave();
+        let abandoning = abandon(self.client.clone(), rollback_request(&self.message));
+        self.client.in_background(abandoning);
     }
 }
 

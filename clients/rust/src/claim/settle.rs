@@ -210,6 +210,7 @@ impl Drop for Claim {
                 return self.complete_in_background(message, || {});
             }
             Some(FinalRequest::Abandon(message)) => message,
+            None if (self.renewer.as_ref()).is_some_and(|it| it.stop.is_cancelled()) => return,
             None => {
                 self.abandon_request(Effect::Unknown, "holder stopped before completing the work")
             }
@@ -225,45 +226,59 @@ pub(super) async fn abandon(client: Client, message: proto::AbandonRequest) {
     }
 }
 
-/// Retries Complete until `deadline`, and returns whether the server gave an outcome. Failures are
-/// logged because the caller is gone.
-async fn complete(client: Client, mut message: proto::CompleteRequest, deadline: Instant) -> bool {
-    use proto::complete_response::Outcome;
-    let without_response = proto::CompleteRequest {
-        response: None,
-        retention: None,
-        response_retention: None,
-        ..message.clone()
-    };
-    let mut backoff = Backoff::default();
-    loop {
-        let failure = match client
-            .rpc()
-            .complete(message.clone())
-            .await
-            .map(|it| it.outcome)
-        {
-            Ok(Some(Outcome::Completed(_))) => return true,
-            Ok(Some(Outcome::Lost(lost))) if lost.completed_by_holder() => return true,
-            Ok(Some(Outcome::Lost(lost))) => {
-                let loss = lost.detail;
-                tracing::warn!(loss, "work finished, but its claim was lost");
-                return true;
-            }
-            Ok(None) => Failure::unknown_outcome("Complete"),
-            Err(failure) => failure,
-        };
-        // Retrying a rejected response is futile. Complete without it to prevent re-execution.
-        if failure.kind == FailureKind::Invalid && message != without_response {
-            message.clone_from(&without_response);
-            continue;
+/// Returns whether the server gave an outcome. Failures are logged because the caller is gone.
+async fn complete(client: Client, message: proto::CompleteRequest, deadline: Instant) -> bool {
+    let retry_for = deadline.saturating_duration_since(Instant::now());
+    let result = client.complete_with_retries(message, retry_for).await;
+    match &result {
+        Ok(Ok(())) => {}
+        Ok(Err(loss)) => {
+            tracing::warn!(loss = loss.detail, "work finished, but its claim was lost")
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        match backoff.next(failure.retry_after, left, MAX_BACKOFF) {
-            Some(pause) if failure.kind != FailureKind::Invalid => tokio::time::sleep(pause).await,
-            _ => {
-                tracing::warn!(%failure, "work finished, but storing its result failed");
-                return false;
+        Err(failure) => tracing::warn!(%failure, "work finished, but storing its result failed"),
+    }
+    result.is_ok()
+}
+
+impl Client {
+    /// Like [`Client::complete`], but retries after any failure for `retry_for`. If the server
+    /// rejects the response, completes the claim without it, so that the work does not run again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the last failure if the server gave no outcome in time.
+    pub async fn complete_with_retries(
+        &self,
+        mut message: proto::CompleteRequest,
+        retry_for: Duration,
+    ) -> Result<Result<(), Loss>, Failure> {
+        use proto::complete_response::Outcome;
+        let deadline = time::later(Instant::now(), retry_for);
+        let without_response = proto::CompleteRequest {
+            response: None,
+            retention: None,
+            response_retention: None,
+            ..message.clone()
+        };
+        let mut backoff = Backoff::default();
+        loop {
+            let failure = match self.complete(message.clone()).await.map(|it| it.outcome) {
+                Ok(Some(Outcome::Completed(_))) => return Ok(Ok(())),
+                Ok(Some(Outcome::Lost(lost))) if lost.completed_by_holder() => return Ok(Ok(())),
+                Ok(Some(Outcome::Lost(lost))) => return Ok(Err(lost.into())),
+                Ok(None) => Failure::unknown_outcome("Complete"),
+                Err(failure) => failure,
+            };
+            let is_rejected = failure.kind == FailureKind::Invalid;
+            if is_rejected && message != without_response {
+                tracing::error!(%failure, "a result was rejected; completing without it");
+                message.clone_from(&without_response);
+                continue;
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            match backoff.next(failure.retry_after, left, MAX_BACKOFF) {
+                Some(pause) if !is_rejected => tokio::time::sleep(pause).await,
+                _ => return Err(failure),
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use super::executor::{SCHEMA_VERSION, classify, millis, millis_or};
 use super::{EffectError, Executor};
-use crate::lease::LeaseView;
+use crate::LeaseHandle;
 use crate::pending_grant::DEFAULT_LEASE;
 use crate::proto::LockMode;
 use crate::{Client, Failure, HeldLock, LeadError, Lock, LockGroup};
@@ -80,7 +80,7 @@ struct Holder {
     mode: LockMode,
     lease_ms: u64,
     idle_timeout_ms: Option<u64>,
-    lease: LeaseView,
+    lease: LeaseHandle,
 }
 
 impl Holder {
@@ -120,7 +120,7 @@ async fn fence(transaction: &impl Executor, holders: &[Holder]) -> Result<(), Ef
         .map_err(classify)?;
     for holder in holders {
         // A known loss is sent too, so that the transaction aborts even if the error is ignored.
-        let loss = holders.iter().find_map(|holder| holder.lease.loss());
+        let loss = holders.iter().find_map(|holder| holder.lease.ended());
         let arguments = json!({
             "version": SCHEMA_VERSION,
             "tenant": holder.tenant,

@@ -1,7 +1,7 @@
 //! What an attempt knows about its steps, which decides how its claim may end.
 
 use super::{EffectError, RETRY_AFTER};
-use crate::lease::LeaseView;
+use crate::LeaseHandle;
 use crate::{Effect, Failure, Loss, LossReason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tonic::Status;
 /// the decision to complete.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    lease: LeaseView,
+    pub(crate) lease: LeaseHandle,
     attempt: Option<String>,
     uses: u64,
     /// The error to report if the claim ends now. It never changes once `has_ended` is set.
@@ -31,7 +31,7 @@ pub(super) struct Use {
 }
 
 impl Progress {
-    pub(crate) fn new(lease: LeaseView) -> Self {
+    pub(crate) fn new(lease: LeaseHandle) -> Self {
         Self {
             lease,
             attempt: None,
@@ -94,7 +94,7 @@ impl Progress {
                 detail: "the claim was already completed or abandoned".to_owned(),
             }));
         }
-        if let Some(loss) = self.lease.loss() {
+        if let Some(loss) = self.lease.ended() {
             return Err(EffectError::Lost(loss));
         }
         self.mark_worked();

@@ -124,7 +124,7 @@ async fn own_completion_is_no_loss() {
         (renewer.loss(), renewals.load(Ordering::Relaxed)),
         (None, 1)
     );
-    assert!(renewer.view().loss().is_some(), "a step could start");
+    assert!(renewer.view().ended().is_some(), "a step could start");
 }
 
 #[tokio::test(start_paused = true)]

@@ -57,7 +57,7 @@ impl Claimed {
 
     /// The request that claims the key again with the same token.
     pub(super) fn message(&self) -> &proto::ClaimRequest {
-        self.0.claim.message()
+        self.0.claim.request()
     }
 
     /// The idempotency key, without quotes.

@@ -302,7 +302,7 @@ pub(super) async fn abandon_unresolved(
 /// Logs and counts a claim that ends without a result, if that blocks its key. Like the server's
 /// logs, this identifies the key by the hash that `claimlock log-hash` prints.
 fn report_unknown(layer: &IdempotencyLayer, claim: &Claim, state: State, reason: &str) {
-    let message = claim.message();
+    let message = claim.request();
     if state.mark_uncertain || message.on_lease_over() == proto::LeaseOverPolicy::MarkUncertain {
         let subject = subject(layer, &message.scope, &message.key);
         let (outcome, fencing_token) = ("left-uncertain", claim.fencing_token());
@@ -329,7 +329,7 @@ async fn complete(
         completion => return completion,
     };
     let mut again = crate::Request {
-        message: claim.message().clone(),
+        message: claim.request().clone(),
         ..Default::default()
     };
     if state.mark_uncertain {

@@ -17,10 +17,10 @@ pub(super) fn is_timeout(error: &dyn Any) -> bool {
 
 /// Changes the stored policy to MARK_UNCERTAIN. Returns `false` if that shows the claim to be lost.
 pub(super) async fn forbid_takeover(client: &Client, claim: &Claim) -> Result<bool, Failure> {
-    if claim.message().on_lease_over() == LeaseOverPolicy::MarkUncertain {
+    if claim.request().on_lease_over() == LeaseOverPolicy::MarkUncertain {
         return Ok(true);
     }
-    let mut again = claim.message().clone();
+    let mut again = claim.request().clone();
     again.set_on_lease_over(LeaseOverPolicy::MarkUncertain);
     again.wait = None;
     let response = client.with_load_shedding(false).rpc().claim(again).await?;

@@ -2,6 +2,7 @@
 
 use super::sender::Sender;
 use super::tls::{Tls, TlsFiles};
+use crate::fork::Socket;
 use crate::internal::tls::is_exposed;
 use crate::{BadSettings, Settings, environment};
 use http::Uri;
@@ -10,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Status;
@@ -59,6 +60,14 @@ impl Dialer {
         })
     }
 
+    pub(crate) fn copy(&self) -> Self {
+        Self {
+            endpoints: self.endpoints.clone(),
+            name: self.name.clone(),
+            tls: self.tls.as_ref().map(Tls::copy),
+        }
+    }
+
     /// The endpoints for error messages, without any user name or password.
     pub(crate) fn name(&self) -> &str {
         &self.name
@@ -77,9 +86,7 @@ impl Dialer {
     pub(super) async fn connect(&self, first: usize) -> Result<Connected, Status> {
         let connect = async {
             let addresses = self.resolve().await?;
-            let (address_index, stream) =
-                connect_any(&addresses, first, TcpStream::connect).await?;
-            stream.set_nodelay(true)?;
+            let (address_index, stream) = connect_any(&addresses, first, Socket::connect).await?;
             let origin = self.endpoints[addresses[address_index].0].clone();
             let sender = match &self.tls {
                 Some(tls) => Sender::handshake(tls.connect(host(&origin), stream).await?).await?,

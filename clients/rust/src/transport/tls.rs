@@ -1,6 +1,7 @@
 //! The client's TLS configuration, reloaded when its files change.
 
 use crate::credential::RELOAD_INTERVAL;
+use crate::fork::Socket;
 use crate::internal::pem;
 use crate::internal::tls::{self, ServerVerifier};
 use crate::{BadSettings, Settings};
@@ -9,7 +10,6 @@ use rustls::pki_types::ServerName;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -32,6 +32,7 @@ pub(super) struct Tls {
     state: Mutex<State>,
 }
 
+#[derive(Clone)]
 struct State {
     pems: Pems,
     /// An error that [`BadSettings`] cannot express fails each connection instead.
@@ -66,6 +67,18 @@ impl Tls {
         Ok(Self { files, state })
     }
 
+    /// The copy has its own session cache.
+    pub(super) fn copy(&self) -> Self {
+        let mut state = self.state().clone();
+        if let Ok(config) = &mut state.config {
+            Arc::make_mut(config).resumption = Default::default();
+        }
+        Self {
+            files: self.files.clone(),
+            state: Mutex::new(state),
+        }
+    }
+
     /// Rereads the files if that is due, and returns the number of changes so far.
     pub(super) fn generation(&self) -> u64 {
         let mut state = self.state();
@@ -82,8 +95,8 @@ impl Tls {
     pub(super) async fn connect(
         &self,
         host: &str,
-        stream: TcpStream,
-    ) -> io::Result<TlsStream<TcpStream>> {
+        stream: Socket,
+    ) -> io::Result<TlsStream<Socket>> {
         let config = self.state().config.clone().map_err(io::Error::other)?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await?;
