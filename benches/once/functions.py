@@ -16,7 +16,7 @@ import psycopg
 from psycopg_pool import ConnectionPool
 
 from claimlock import Resumable, Resumer, Steps
-from claimlock._core.handles import step_reference
+from claimlock._native import step_reference
 
 SUPPORT = runpy.run_path(str(Path(__file__).parents[2] / "tests/system/effects/database.py"))
 FUNCTIONS = int(sys.argv[1]) if sys.argv[1:] else 5000

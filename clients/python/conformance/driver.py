@@ -20,8 +20,9 @@ from google.protobuf import json_format
 
 import claimlock
 from claimlock import Claimlock, NoEffect, Request, Response, outcome
-from claimlock._core.lease.loss import CLOSED
-from claimlock._core.util.job import Job
+from claimlock._core import waiting
+from claimlock._core.replies import CLOSED
+from claimlock._native import Op
 from claimlock.v1 import coordination_pb2 as pb
 
 Answer = dict[str, Any]
@@ -522,7 +523,7 @@ class Running:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.job: Job[Any] | None = None
+        self.op: Op | None = None
         self.ordered: OrderedWork | None = None
         self.is_cancelled = False
         self.stop: threading.Event | None = None
@@ -534,15 +535,15 @@ class Running:
             self.is_cancelled = True
             if self.ordered is not None:
                 self.ordered.give(_cancels)
-            elif self.job is not None:
-                self.job.cancel()
+            elif self.op is not None:
+                self.op.cancel()
 
-    def waits_for(self, job: Job[Any]) -> None:
+    def waits_for(self, op: Op | None) -> None:
         with self.lock:
-            self.job = job
+            self.op = op
+            # Do not interrupt the cleanup of a cancelled block.
             if self.is_cancelled and self.ordered is None:
-                # Do not interrupt the cleanup of a cancelled block.
-                job.cancel()
+                raise Cancelled()
 
     def works(self, ordered: OrderedWork) -> None:
         with self.lock:
@@ -582,26 +583,18 @@ class SyncDriver(Driver):
         self.watch()
 
     def watch(self) -> None:
-        """Tracks the job that each thread waits for, so that its command can be cancelled."""
-        core = self.client._core
-        run = core.run
+        """Tracks the operation that each thread waits for, so that its command can be cancelled."""
+        block = waiting.block
 
-        def watched(make: Any) -> Any:
-            runtime = core.connection().runtime
-            submit = runtime.submit
+        def watched(op: Op, *timeout: float) -> Any:
+            running = getattr(self.here, "running", None) or Running()
+            running.waits_for(op)
+            try:
+                return block(op, *timeout)
+            finally:
+                running.waits_for(None)
 
-            def submitted(make: Any, on_done: Any) -> Any:
-                job = submit(make, on_done)
-                running = getattr(self.here, "running", None)
-                if running is not None:
-                    running.waits_for(job)
-                return job
-
-            if "submit" not in vars(runtime):
-                runtime.submit = submitted
-            return run(make)
-
-        core.run = watched  # type: ignore[method-assign]
+        waiting.block = watched  # type: ignore[assignment]
 
     def run(self) -> None:
         for line in sys.stdin:

@@ -51,12 +51,12 @@ def schema() -> str:
 @contextlib.contextmanager
 def hurried(client: Claimlock, seconds: float = 0.3) -> Iterator[None]:
     """Shortens the call timeout for a block whose calls are expected to fail."""
-    connection = client._core.connection()
-    before, connection.timeout = connection.timeout, seconds
+    connection = client._core.connection().native
+    connection.set_call_timeout(seconds)
     try:
         yield
     finally:
-        connection.timeout = before
+        connection.set_call_timeout(client.settings.call_timeout)
 
 
 def eventually(is_so: Callable[[], object], within: float = 20.0) -> None:

@@ -8,7 +8,7 @@ from database import ORDERS, SCHEMA, SCHEMA_1, SCHEMA_2, SCHEMA_3, Connection, P
 from shop import HTTP, SERVICES, Shop, Worker
 from support import until
 
-from claimlock._core.handles import step_reference
+from claimlock._native import step_reference
 
 REMEDY = "`claimlock schema`"
 OLDER = {1: SCHEMA_1, 2: SCHEMA_2, 3: SCHEMA_3}

@@ -11,7 +11,7 @@ from database import ORDERS, SCHEMA, Connection, LossyProxy
 from shop import HTTP, SERVICES
 from support import until
 
-from claimlock._core.handles import step_reference
+from claimlock._native import step_reference
 
 pytestmark = pytest.mark.parametrize("language", SERVICES)
 

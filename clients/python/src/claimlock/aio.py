@@ -1,6 +1,6 @@
 """The asyncio counterpart of :mod:`claimlock.client`.
 
-I/O runs on a background thread, so leases are renewed while the application's event loop is busy, and several loops can
+I/O runs on a native thread, so leases are renewed while the application's event loop is busy, and several loops can
 share a client. Cancelling a task cancels its call and rolls back any undelivered grant in the background.
 """
 
@@ -9,8 +9,8 @@ from types import TracebackType
 from typing import Any, Literal, cast
 
 from . import outcome
-from ._core import election, group
-from ._core.client import Core
+from ._core import election, group, waiting
+from ._core.client import Core, wait_cleanup
 from ._core.effects import steps
 from ._core.effects.call_step import CallStep
 from ._core.handles import ClaimCore, HandleRef
@@ -23,8 +23,8 @@ from .request import Duration, Effect, LockMode, LockRequest, Mode, Request, Res
 from .settings import Settings
 from .signals import AsyncLossSignal
 from .steps import NotFound
-from .v1 import coordination_pb2 as pb
 lazy from .client import Claimlock
+lazy from .v1 import coordination_pb2 as pb
 
 __all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "AsyncLockGroup", "AsyncTerm", "LockContext"]
 
@@ -96,7 +96,7 @@ class AsyncClaimlock:
         return await self._begin([request], None)
 
     async def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[AsyncClaim]:
-        attempt = await self._core.wait(lambda: idempotency.begin(self._core, requests, legacy))
+        attempt = await waiting.wait(idempotency.begin(self._core, requests, legacy))
         return (
             outcome.Claimed(AsyncClaim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
         )
@@ -231,7 +231,7 @@ class AsyncClaimlock:
         """Like :meth:`lock`, but takes a :class:`LockRequest` and does not wait by default."""
 
         async def held() -> AsyncHeldLock:
-            ref = await self._core.wait(lambda: self._core.acquire(lock, wait))
+            ref = await waiting.wait(self._core.acquire(lock, wait))
             return AsyncHeldLock(self._core, ref, cancel_on_loss)
 
         return LockContext(held)
@@ -240,7 +240,7 @@ class AsyncClaimlock:
         """Takes over a fixed lock with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.adopt_lock`."""
 
         async def held() -> AsyncHeldLock:
-            return AsyncHeldLock(self._core, await self._core.wait(lambda: self._core.adopt(ticket)), cancel_on_loss)
+            return AsyncHeldLock(self._core, await waiting.wait(self._core.adopt(ticket)), cancel_on_loss)
 
         return LockContext(held)
 
@@ -250,8 +250,8 @@ class AsyncClaimlock:
         """Acquires several locks with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.lock_all`."""
 
         async def held() -> AsyncLockGroup:
-            refs = await self._core.wait(lambda: group.acquire(self._core, group.requests(resources, options), wait))
-            return AsyncLockGroup(self._core, refs, cancel_on_loss)
+            locks = await waiting.wait(group.acquire(self._core, resources, options, wait))
+            return AsyncLockGroup(locks, cancel_on_loss)
 
         return _Acquisition(held)
 
@@ -278,7 +278,7 @@ class AsyncClaimlock:
 
     async def leader(self, name: str) -> outcome.Leader | None:
         """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""
-        return await self._core.wait(lambda: election.leader(self._core, name))
+        return await waiting.wait(election.leader(self._core, name))
 
     async def observe(
         self, name: str, *, on_error: election.ErrorCallback | None = None
@@ -290,39 +290,39 @@ class AsyncClaimlock:
 
     async def claim(self, message: pb.ClaimRequest, *, timeout: Duration | None = None) -> pb.ClaimResponse:
         """Makes a raw Claim call with the usual deadline and retries; see :meth:`claimlock.Claimlock.claim`."""
-        return await self._core.wait(lambda: self._core.call("Claim", message, pb.ClaimResponse, timeout))
+        return cast("pb.ClaimResponse", await waiting.wait(self._core.call("Claim", message, timeout)))
 
     async def renew_claim(
         self, message: pb.RenewClaimRequest, *, timeout: Duration | None = None
     ) -> pb.RenewClaimResponse:
         """Extends the lease on a claim; see :meth:`claim`."""
-        return await self._core.wait(lambda: self._core.call("RenewClaim", message, pb.RenewClaimResponse, timeout))
+        return cast("pb.RenewClaimResponse", await waiting.wait(self._core.call("RenewClaim", message, timeout)))
 
     async def complete(self, message: pb.CompleteRequest, *, timeout: Duration | None = None) -> pb.CompleteResponse:
         """Stores the result of the work; see :meth:`claim`."""
-        return await self._core.wait(lambda: self._core.call("Complete", message, pb.CompleteResponse, timeout))
+        return cast("pb.CompleteResponse", await waiting.wait(self._core.call("Complete", message, timeout)))
 
     async def abandon(self, message: pb.AbandonRequest, *, timeout: Duration | None = None) -> pb.AbandonResponse:
         """Abandons a claim; see :meth:`claim`."""
-        return await self._core.wait(lambda: self._core.call("Abandon", message, pb.AbandonResponse, timeout))
+        return cast("pb.AbandonResponse", await waiting.wait(self._core.call("Abandon", message, timeout)))
 
     async def acquire_lock(
         self, message: pb.AcquireLockRequest, *, timeout: Duration | None = None
     ) -> pb.AcquireLockResponse:
         """Acquires a lock; see :meth:`claim`."""
-        return await self._core.wait(lambda: self._core.call("AcquireLock", message, pb.AcquireLockResponse, timeout))
+        return cast("pb.AcquireLockResponse", await waiting.wait(self._core.call("AcquireLock", message, timeout)))
 
     async def renew_lock(
         self, message: pb.RenewLockRequest, *, timeout: Duration | None = None
     ) -> pb.RenewLockResponse:
         """Extends the lease on a lock; see :meth:`claim`."""
-        return await self._core.wait(lambda: self._core.call("RenewLock", message, pb.RenewLockResponse, timeout))
+        return cast("pb.RenewLockResponse", await waiting.wait(self._core.call("RenewLock", message, timeout)))
 
     async def release_lock(
         self, message: pb.ReleaseLockRequest, *, timeout: Duration | None = None
     ) -> pb.ReleaseLockResponse:
         """Releases a lock; see :meth:`claim`."""
-        return await self._core.wait(lambda: self._core.call("ReleaseLock", message, pb.ReleaseLockResponse, timeout))
+        return cast("pb.ReleaseLockResponse", await waiting.wait(self._core.call("ReleaseLock", message, timeout)))
 
     async def close(self, timeout: Duration | None = None) -> None:
         """Stops all renewals, and closes the connection; see :meth:`claimlock.Claimlock.close`."""
@@ -428,7 +428,7 @@ class AsyncClaim:
 
     async def save_checkpoint(self, data: bytes) -> None:
         """Saves progress for the next attempt; see :meth:`claimlock.Claim.save_checkpoint`."""
-        await self._core.wait(lambda: self._claim.save_checkpoint(data))
+        await waiting.wait(self._claim.save_checkpoint(data))
 
     async def complete(
         self,
@@ -438,13 +438,13 @@ class AsyncClaim:
         response_retention: Duration | None = None,
     ) -> None:
         """Stores the result of the work; see :meth:`claimlock.Claim.complete`."""
-        await self._core.wait(lambda: self._claim.complete(response, retention, response_retention))
+        await waiting.wait(self._claim.complete(response, retention, response_retention))
 
     async def abandon(
         self, effect: Effect = Effect.UNKNOWN, *, reason: str = "", keep_checkpoint: bool = False
     ) -> None:
         """Abandons the claim; see :meth:`claimlock.Claim.abandon`."""
-        await self._core.wait(lambda: self._claim.abandon(effect, reason, keep_checkpoint))
+        await waiting.wait(self._claim.abandon(effect, reason, keep_checkpoint))
 
     def leave(self) -> None:
         """Stops renewing, so the claim is held until its lease expires."""
@@ -457,7 +457,7 @@ class AsyncClaim:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        await self._core.wait_cleanup(self._claim.cleanup(error))
+        await wait_cleanup(self._claim.cleanup(error))
         return False
 
 
@@ -472,7 +472,7 @@ class AsyncHeldLock:
         self._core = core
         self._ref = ref.mark_delivered()
         self._lock = ref.held
-        self._lost = AsyncLossSignal(self._lock.loss, [ref])
+        self._lost = AsyncLossSignal(self._lock.loss, ref)
         self._canceller = CancelOnLoss(self._lock.loss) if cancel_on_loss else None
 
     @property
@@ -501,11 +501,11 @@ class AsyncHeldLock:
 
     async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects a stale holder's transaction; see :meth:`claimlock.HeldLock.fence`."""
-        await steps.fence([self._lock], tx, idle_timeout, is_async=True)
+        await steps.fence(self._lock, tx, idle_timeout, is_async=True)
 
     async def renew(self, lease: Duration | None = None) -> float:
         """Extends the lease and returns the seconds left; see :meth:`claimlock.HeldLock.renew`."""
-        return await self._core.wait(lambda: self._lock.renew(lease))
+        return await waiting.wait(self._lock.renew(lease))
 
     def hand_over(self) -> str:
         """Gives up a fixed lock and returns its ticket, without a call; see :meth:`claimlock.HeldLock.hand_over`."""
@@ -513,7 +513,7 @@ class AsyncHeldLock:
 
     async def release(self) -> float:
         """Releases the lock and returns the remaining ``hold_at_least``; see :meth:`claimlock.HeldLock.release`."""
-        return await self._core.wait(self._lock.release)
+        return await waiting.wait(self._lock.release())
 
     def leave(self) -> None:
         """Stops renewing without releasing. The lock stays unavailable until its lease and lock delay expire."""
@@ -529,7 +529,7 @@ class AsyncHeldLock:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
         was_cancelled_here = self._canceller.stop(error) if self._canceller else False
-        lost = await self._core.wait_cleanup(self._lock.cleanup())
+        lost = await wait_cleanup(self._lock.cleanup())
         if was_cancelled_here:
             lost = lost or self._lock.loss.error(self._lock.what)
         if (was_cancelled_here or error is None) and lost is not None:
@@ -545,41 +545,40 @@ class AsyncTerm:
 
     async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects a former leader's transaction; see :meth:`claimlock.HeldLock.fence`."""
-        await steps.fence([self._lock], tx, idle_timeout, is_async=True)
+        await steps.fence(self._lock, tx, idle_timeout, is_async=True)
 
 
 class AsyncLockGroup(group.GroupHandle):
     """Several held locks. An ``async with`` block behaves as for :class:`AsyncHeldLock`."""
 
-    def __init__(self, core: Core, refs: group.Refs, cancel_on_loss: bool) -> None:
-        super().__init__(core, refs)
-        self.lost = AsyncLossSignal(self._group, self._refs)
-        self._canceller = CancelOnLoss(self._group) if cancel_on_loss else None
+    def __init__(self, locks: group.Group, cancel_on_loss: bool) -> None:
+        super().__init__(locks)
+        self.lost = AsyncLossSignal(self._lock.loss, self._ref)
+        self._canceller = CancelOnLoss(self._lock.loss) if cancel_on_loss else None
 
     async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
-        await steps.fence(self._group.locks, tx, idle_timeout, is_async=True)
+        await steps.fence(self._lock, tx, idle_timeout, is_async=True)
 
     async def renew(self, lease: Duration | None = None) -> None:
         """Extends the lease of every lock; see :meth:`claimlock.HeldLock.renew`."""
-        await self._core.wait(lambda: self._group.renew(lease))
+        await waiting.wait(self._lock.renew(lease))
 
     async def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
-        await self._core.wait(self._group.release)
+        await waiting.wait(self._lock.release())
 
     async def __aenter__(self) -> AsyncLockGroup:
-        for lock in self._group.locks:
-            lock.is_running = True
+        self._lock.is_running = True
         if self._canceller:
             self._canceller.start()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> Literal[False]:
         was_cancelled_here = self._canceller and self._canceller.stop(error)
-        lost = await self._core.wait_cleanup(self._cleanup())
+        lost = await wait_cleanup(self._lock.cleanup())
         if was_cancelled_here:
-            lost = lost or self._group.error(self._group.what)
+            lost = lost or self._lock.loss.error(self._lock.what)
         if (was_cancelled_here or error is None) and lost is not None:
             raise lost from None
         return False

@@ -9,8 +9,8 @@ from types import TracebackType
 from typing import Any, Literal, cast
 
 from . import outcome
-from ._core import election, group
-from ._core.client import Core
+from ._core import election, group, waiting
+from ._core.client import Core, run_cleanup
 from ._core.effects import steps
 from ._core.effects.call_step import CallStep
 from ._core.effects.coroutines import block
@@ -23,8 +23,8 @@ from .request import Duration, Effect, LockMode, LockRequest, Mode, Request, Res
 from .settings import Settings
 from .signals import LossSignal
 from .steps import NotFound
-from .v1 import coordination_pb2 as pb
 lazy from .aio import AsyncClaimlock
+lazy from .v1 import coordination_pb2 as pb
 
 __all__ = ["Claim", "Claimlock", "HeldLock", "LockGroup", "Term"]
 
@@ -109,7 +109,7 @@ class Claimlock:
         if uncommitted := transaction.find(self._core, requests[0]):
             # Waiting for our own commit would never succeed. The server only compares the requests.
             requests, legacy = [replace(each, wait=0.0) for each in requests], None
-        attempt = self._core.run(lambda: idempotency.begin(self._core, requests, legacy))
+        attempt = waiting.run(idempotency.begin(self._core, requests, legacy))
         if uncommitted and isinstance(attempt, outcome.InFlight):
             return outcome.Replay(credentials.for_storage(requests[0], uncommitted.response))
         return outcome.Claimed(Claim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
@@ -281,7 +281,7 @@ class Claimlock:
         Raises:
             LockHeld, LeaseLost, CallFailed: as :meth:`lock`.
         """
-        return HeldLock(self._core, self._core.run(lambda: self._core.acquire(lock, wait)))
+        return HeldLock(self._core, waiting.run(self._core.acquire(lock, wait)))
 
     def adopt_lock(self, ticket: str) -> HeldLock:
         """Takes over a fixed lock with the ticket from :meth:`HeldLock.hand_over`, and renews it once.
@@ -293,7 +293,7 @@ class Claimlock:
             LeaseLost: the lock has expired or was released. It is never acquired anew.
             CallFailed: the call timed out or was rejected. The lock is not released.
         """
-        return HeldLock(self._core, self._core.run(lambda: self._core.adopt(ticket)))
+        return HeldLock(self._core, waiting.run(self._core.adopt(ticket)))
 
     def lock_all(self, resources: group.Resources, *, wait: Duration | None = None, **options: Any) -> LockGroup:
         """Acquires up to 1,000 locks in order within one ``wait``. On failure, releases all and raises like ``lock``.
@@ -303,8 +303,7 @@ class Claimlock:
         Fixed leases are renewed until this call returns.
         """
         transaction.refuse_lock()
-        locks = group.requests(resources, options)
-        return LockGroup(self._core, self._core.run(lambda: group.acquire(self._core, locks, wait)))
+        return LockGroup(waiting.run(group.acquire(self._core, resources, options, wait)))
 
     def lead[T](
         self,
@@ -341,7 +340,7 @@ class Claimlock:
 
     def leader(self, name: str) -> outcome.Leader | None:
         """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""
-        return self._core.run(lambda: election.leader(self._core, name))
+        return waiting.run(election.leader(self._core, name))
 
     def observe(
         self, name: str, *, on_error: election.ErrorCallback | None = None, stop: threading.Event | None = None
@@ -360,35 +359,35 @@ class Claimlock:
         Raises:
             CallFailed: the call timed out or was rejected.
         """
-        return self._core.run(lambda: self._core.call("Claim", message, pb.ClaimResponse, timeout))
+        return cast("pb.ClaimResponse", waiting.run(self._core.call("Claim", message, timeout)))
 
     def renew_claim(self, message: pb.RenewClaimRequest, *, timeout: Duration | None = None) -> pb.RenewClaimResponse:
         """Extends the lease on a claim; see :meth:`claim`."""
-        return self._core.run(lambda: self._core.call("RenewClaim", message, pb.RenewClaimResponse, timeout))
+        return cast("pb.RenewClaimResponse", waiting.run(self._core.call("RenewClaim", message, timeout)))
 
     def complete(self, message: pb.CompleteRequest, *, timeout: Duration | None = None) -> pb.CompleteResponse:
         """Stores the result of the work; see :meth:`claim`."""
-        return self._core.run(lambda: self._core.call("Complete", message, pb.CompleteResponse, timeout))
+        return cast("pb.CompleteResponse", waiting.run(self._core.call("Complete", message, timeout)))
 
     def abandon(self, message: pb.AbandonRequest, *, timeout: Duration | None = None) -> pb.AbandonResponse:
         """Abandons a claim; see :meth:`claim`."""
-        return self._core.run(lambda: self._core.call("Abandon", message, pb.AbandonResponse, timeout))
+        return cast("pb.AbandonResponse", waiting.run(self._core.call("Abandon", message, timeout)))
 
     def acquire_lock(
         self, message: pb.AcquireLockRequest, *, timeout: Duration | None = None
     ) -> pb.AcquireLockResponse:
         """Acquires a lock; see :meth:`claim`."""
-        return self._core.run(lambda: self._core.call("AcquireLock", message, pb.AcquireLockResponse, timeout))
+        return cast("pb.AcquireLockResponse", waiting.run(self._core.call("AcquireLock", message, timeout)))
 
     def renew_lock(self, message: pb.RenewLockRequest, *, timeout: Duration | None = None) -> pb.RenewLockResponse:
         """Extends the lease on a lock; see :meth:`claim`."""
-        return self._core.run(lambda: self._core.call("RenewLock", message, pb.RenewLockResponse, timeout))
+        return cast("pb.RenewLockResponse", waiting.run(self._core.call("RenewLock", message, timeout)))
 
     def release_lock(
         self, message: pb.ReleaseLockRequest, *, timeout: Duration | None = None
     ) -> pb.ReleaseLockResponse:
         """Releases a lock; see :meth:`claim`."""
-        return self._core.run(lambda: self._core.call("ReleaseLock", message, pb.ReleaseLockResponse, timeout))
+        return cast("pb.ReleaseLockResponse", waiting.run(self._core.call("ReleaseLock", message, timeout)))
 
     def close(self, timeout: Duration | None = None) -> None:
         """Stops all renewals, and closes the connection. A later call reconnects.
@@ -548,7 +547,7 @@ class Claim:
             LeaseLost: the claim is no longer held.
             CallFailed: the call timed out or was rejected.
         """
-        self._core.run(lambda: self._claim.save_checkpoint(data))
+        waiting.run(self._claim.save_checkpoint(data))
 
     def complete(
         self,
@@ -567,7 +566,7 @@ class Claim:
             CallFailed: the call timed out or was rejected. The claim is still held, so you can complete it again or
                 abandon it. Otherwise, completion is retried in the background for ten minutes after the block exits.
         """
-        self._core.run(lambda: self._claim.complete(response, retention, response_retention))
+        waiting.run(self._claim.complete(response, retention, response_retention))
 
     def abandon(self, effect: Effect = Effect.UNKNOWN, *, reason: str = "", keep_checkpoint: bool = False) -> None:
         """Abandons the claim. With ``Effect.NONE``, the next attempt may run the work.
@@ -576,7 +575,7 @@ class Claim:
             LeaseLost: the claim was no longer held.
             CallFailed: the call timed out or was rejected.
         """
-        self._core.run(lambda: self._claim.abandon(effect, reason, keep_checkpoint))
+        waiting.run(self._claim.abandon(effect, reason, keep_checkpoint))
 
     def leave(self) -> None:
         """Stops renewing, so the claim is held until its lease expires. For results that could not be stored."""
@@ -584,7 +583,7 @@ class Claim:
 
     def _abandon_unless_done(self, effect: Effect, reason: str) -> None:
         """Abandons the claim, unless it is settled or its work is done."""
-        self._core.run(lambda: self._claim.end(effect, reason))
+        waiting.run(self._claim.end(effect, reason))
 
     def __enter__(self) -> Claim:
         self._claim.is_running = True
@@ -593,7 +592,7 @@ class Claim:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        self._core.run_cleanup(self._claim.cleanup(error))
+        run_cleanup(self._claim.cleanup(error))
         return False
 
 
@@ -608,7 +607,7 @@ class HeldLock:
         self._core = core
         self._ref = ref.mark_delivered()
         self._lock = ref.held
-        self._lost = LossSignal(self._lock.loss, [ref])
+        self._lost = LossSignal(self._lock.loss, ref)
 
     @property
     def resource(self) -> str:
@@ -644,7 +643,7 @@ class HeldLock:
             LeaseLost: the lock is lost, or a later holder has used ``fence``. The transaction is aborted.
             UsageError: the schema is missing, ``tx`` is not a transaction, or the lock is SHARED.
         """
-        block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
+        block(steps.fence(self._lock, tx, idle_timeout, is_async=False))
 
     def renew(self, lease: Duration | None = None) -> float:
         """Extends the lease to at least ``lease`` from now, by default the original one. Returns the seconds left.
@@ -653,7 +652,7 @@ class HeldLock:
             LeaseLost: the lock is lost, released or handed over, or it expired during the call.
             CallFailed: the call failed. The lock stays valid until its lease expires.
         """
-        return self._core.run(lambda: self._lock.renew(lease))
+        return waiting.run(self._lock.renew(lease))
 
     def hand_over(self) -> str:
         """Returns a ticket for :meth:`Claimlock.adopt_lock`, without a call. Keep it secret: it holds the token.
@@ -673,21 +672,21 @@ class HeldLock:
             LeaseLost: the lock was no longer held. A lost fixed lock is not released, so its lock delay applies.
             CallFailed: the call failed. The lock may stay held until its lease expires.
         """
-        return self._core.run(self._lock.release)
+        return waiting.run(self._lock.release())
 
     def leave(self) -> None:
         """Stops renewing without releasing. The lock stays unavailable until its lease and lock delay expire."""
         self._lock.leave()
 
     def __enter__(self) -> HeldLock:
-        transaction.refuse_lock(lambda: self._core.run_cleanup(self._lock.cleanup()))
+        transaction.refuse_lock(lambda: run_cleanup(self._lock.cleanup()))
         self._lock.is_running = True
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        lost = self._core.run_cleanup(self._lock.cleanup())
+        lost = run_cleanup(self._lock.cleanup())
         if error is None and lost is not None:
             raise lost
         return False
@@ -701,7 +700,7 @@ class Term:
 
     def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects a former leader's transaction; see :meth:`claimlock.HeldLock.fence`."""
-        block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
+        block(steps.fence(self._lock, tx, idle_timeout, is_async=False))
 
 
 class LockGroup(group.GroupHandle):
@@ -710,26 +709,25 @@ class LockGroup(group.GroupHandle):
     @property
     def lost(self) -> LossSignal:
         """Set when any lock is lost. The others are then left to expire."""
-        return LossSignal(self._group, self._refs)
+        return LossSignal(self._lock.loss, self._ref)
 
     def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
-        block(steps.fence(self._group.locks, tx, idle_timeout, is_async=False))
+        block(steps.fence(self._lock, tx, idle_timeout, is_async=False))
 
     def renew(self, lease: Duration | None = None) -> None:
         """Extends the lease of every lock; see :meth:`HeldLock.renew`."""
-        self._core.run(lambda: self._group.renew(lease))
+        waiting.run(self._lock.renew(lease))
 
     def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
-        self._core.run(self._group.release)
+        waiting.run(self._lock.release())
 
     def __enter__(self) -> LockGroup:
-        transaction.refuse_lock(lambda: self._core.run_cleanup(self._cleanup()))
-        for lock in self._group.locks:
-            lock.is_running = True
+        transaction.refuse_lock(lambda: run_cleanup(self._lock.cleanup()))
+        self._lock.is_running = True
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if (lost := self._core.run_cleanup(self._cleanup())) and error is None:
+        if (lost := run_cleanup(self._lock.cleanup())) and error is None:
             raise lost

@@ -13,8 +13,7 @@ from ._core.effects.database import Database
 from ._core.effects.resumable import Definition, FunctionStep, resume_taken
 from ._core.effects.run import Run
 from ._core.effects.steps import VERSION_CHECK
-from ._core.transport import wire
-from ._core.util import deferred
+from ._core.util import deferred, durations
 from .aio import AsyncClaim
 from .client import Claim
 from .errors import UsageError
@@ -146,12 +145,12 @@ class Resumable[Input, R]:
         deferred.check_function(function, allow_async=True)
         if not (isinstance(name, str) and name):
             raise UsageError(f"a resumable function needs a name, got {name!r}")
-        if not all(wire.seconds(each) >= 0.001 for each in (delay, give_up_after)):
+        if not all(durations.seconds(each) >= 0.001 for each in (delay, give_up_after)):
             raise UsageError(f"delay and give_up_after must be at least 1 ms, got {delay} and {give_up_after}")
         self.name = name
         self._function = cast(Callable[[Any, Input], R], function)
         self._is_async = deferred.is_async(function)
-        delay_ms, give_up_ms = wire.milliseconds(delay), wire.milliseconds(give_up_after)
+        delay_ms, give_up_ms = durations.milliseconds(delay), durations.milliseconds(give_up_after)
         self._definition = Definition(name, self._call, self._is_async, strict, delay_ms, give_up_ms)
 
     def run(self, claim: Claim | AsyncClaim | Handle | AsyncHandle | None, db: object, input: Input) -> R:

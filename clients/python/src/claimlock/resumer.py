@@ -11,12 +11,13 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from ._core import trace
 from ._core.effects import drivers, watchdog
 from ._core.effects.coroutines import block, spawn
 from ._core.effects.database import Database
 from ._core.effects.resumable import resume_taken
 from ._core.effects.steps import VERSION_CHECK
-from ._core.transport import trace, wire
+from ._core.util import durations
 from ._core.util.clock import monotonic
 from .errors import UsageError
 from .request import Duration
@@ -49,7 +50,7 @@ class _BaseResumer:
             raise UsageError("a resumer needs at least one function, and each must have its own name")
         if any(each.is_async != self._is_async for each in definitions):
             raise UsageError("use AsyncResumer for `async def` functions, and Resumer for the others")
-        self._concurrency, self._stop_timeout = concurrency, wire.seconds(stop_timeout)
+        self._concurrency, self._stop_timeout = concurrency, durations.seconds(stop_timeout)
         if concurrency < 1 or self._stop_timeout < 0:
             raise UsageError(
                 f"concurrency must be positive and stop_timeout not negative: {concurrency}, {stop_timeout}"

@@ -1,6 +1,6 @@
 """Signals that a lease is lost."""
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator
 
 from .errors import Loss, LossReason
 from .request import Duration
@@ -12,10 +12,10 @@ __all__ = ["AsyncLossSignal", "LossSignal"]
 
 
 class _Signal:
-    def __init__(self, state: LossState, locks: Iterable[HandleRef[LockCore]] = ()) -> None:
+    def __init__(self, state: LossState, lock: HandleRef[LockCore] | None = None) -> None:
         self._state = state
         # Dropping a fixed lock stops its expiry timer, which this signal still needs.
-        self._fixed_locks = [ref for ref in locks if ref.held.is_fixed]
+        self._fixed_lock = lock if lock and lock.held.is_fixed else None
 
     def is_set(self) -> bool:
         """Whether the lease is currently considered lost."""

@@ -1,14 +1,17 @@
 """The implementation shared by the synchronous and asynchronous clients.
 
-It runs on an asyncio loop in a background thread, except for steps, which run on the caller's thread.
+The Rust client, in ``claimlock._native``, makes the calls and renews the leases on its own thread. The coroutines here
+run on the caller's thread or loop, and await only its operations: see ``waiting``.
 
-``util/``                     the clock, the loop and its jobs, and support for forks and gevent
-``transport/``                gRPC channels and streams, failover, deadlines, retries and multiplexing
-``lease/``                    tokens, wait budgets, renewal and loss notification
-``idempotency/``              result storage and replay, and background retries of Complete
-``effects/``                  ``once``, ``fence``, ``call_once`` and ``run``, with database drivers and their guards
-``runtime``                   the background thread, fork safety and cleanup at exit
-``handles``, ``effect``       held claims and locks, and whether their failed work had an effect
-``connection``, ``client``    per-process state and the entry points of both clients
+``client``, ``connection``    the entry points of both clients, and a client's state in one process
+``handles``, ``held_lock``    held claims and locks
 ``election``, ``group``       leader election, and locks on several resources
+``replies``, ``failure``      the Rust client's outcomes as Python values and exceptions
+``runtime``, ``background``   a process's threads, forks, and cleanup at exit
+``trace``, ``telemetry``      trace context, spans and log records
+``effect``                    whether failed work had an effect
+``effects/``                  ``once``, ``fence``, ``call_once`` and ``run``, with database drivers and their guards
+``idempotency/``              result storage and replay
+``lease/``                    the signal that a lease is lost, and cancelling a block
+``util/``                     helpers that know nothing of the protocol
 """

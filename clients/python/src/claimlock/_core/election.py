@@ -8,19 +8,19 @@ import random
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
-from typing import Any, cast
+from typing import Any
 
+from .._native import Op
 from ..errors import ClaimlockError, Forbidden, Invalid, Unauthenticated, UsageError
 from ..outcome import Leader
 from ..request import Duration, LockRequest
-from ..v1 import coordination_pb2 as pb
-from .client import Core, CoroutineFactory
-from .handles import HandleRef
+from . import failure, held_lock, replies, waiting
+from .client import Core, run_cleanup, wait_cleanup
+from .handles import HandleRef, log
 from .held_lock import LockCore
-from .lease.loss import CLOSED
-from .transport import failure, stream, wire
-from .transport.call import log
-from .util import clock, deferred
+from .replies import CLOSED
+from .util import clock, deferred, durations
+from .waiting import Work, perform
 
 ErrorCallback = Callable[[Exception], object]
 # Durations are in seconds. A term that outlasts the maximum backoff resets it.
@@ -38,7 +38,7 @@ def current_lock() -> LockCore:
 
 
 class RetryLoop:
-    """Attempts run on the core's loop. The error callback runs on the caller's thread, so it cannot delay renewals."""
+    """Repeats an attempt with backoff, and reports its errors."""
 
     def __init__(
         self, core: Core, what: str, max_backoff: float, on_error: ErrorCallback | None, stop: threading.Event | None
@@ -49,7 +49,7 @@ class RetryLoop:
         self.report = on_error or (lambda error: log.warning("%s failed: %s", what, error, exc_info=error))
         self.stop = stop or threading.Event()
         self.on_stop: Callable[[], object] = lambda: None
-        """Interrupts the current attempt or term. Called on the core's loop."""
+        """Interrupts the current attempt or term. Called on another thread."""
         self.backoff, self._max_backoff, self._delay = _INITIAL_BACKOFF, max_backoff, 0.0
 
     def back_off(self, at_least: float = 0.0) -> None:
@@ -57,16 +57,16 @@ class RetryLoop:
         self._delay = max(self.backoff * random.uniform(0.5, 1.0), at_least)
         self.backoff = min(self.backoff * 2, self._max_backoff)
 
-    def run[T](self, make: CoroutineFactory[T]) -> T:
+    def run[T](self, make: Callable[[], Work[T]]) -> T:
         """Retries until an attempt succeeds or fails permanently."""
         while True:
             with self._retrying():
-                return self.connection.runtime.run(lambda: self._attempt(make))
+                return waiting.run(self._attempt(make))
 
-    async def wait[T](self, make: CoroutineFactory[T]) -> T:
+    async def wait[T](self, make: Callable[[], Work[T]]) -> T:
         while True:
             with self._retrying():
-                return await self.connection.runtime.wait(lambda: self._attempt(make))
+                return await waiting.wait(self._attempt(make))
 
     @contextlib.contextmanager
     def _retrying(self) -> Iterator[None]:
@@ -82,22 +82,27 @@ class RetryLoop:
         if self.stop.is_set():
             raise concurrent.futures.CancelledError("the stop event was set") from None
         if self.connection.is_closed:
-            raise failure.was_closed() from None
+            raise failure.interrupted() from None
 
-    async def _attempt[T](self, make: CoroutineFactory[T]) -> T:
+    async def _attempt[T](self, make: Callable[[], Work[T]]) -> T:
         self._raise_if_ended()
-        task = cast("asyncio.Task[Any]", asyncio.current_task())
-        self.connection.cancel_on_close.add(task)
-        self.on_stop = task.cancel
+        delay, self._delay = self._delay, 0.0
+        if delay:
+            await self._sleep(delay)
+        return await make()
+
+    async def _perform(self, op: Op) -> Any:
+        """Like ``perform``, but the stop event cancels the operation."""
+        self.on_stop = op.cancel
+        self._raise_if_ended()
         try:
-            delay, self._delay = self._delay, 0.0
-            await asyncio.sleep(delay)
-            return await make()
-        except asyncio.CancelledError:
+            return await perform(op)
+        except ClaimlockError:
             self._raise_if_ended()
             raise
-        finally:
-            self.connection.cancel_on_close.discard(task)
+
+    async def _sleep(self, seconds: float) -> None:
+        await self._perform(self.connection.native.sleep(seconds, True))
 
     @contextlib.contextmanager
     def watching_stop(self) -> Iterator[None]:
@@ -107,7 +112,8 @@ class RetryLoop:
         def watch() -> None:
             while not ended.is_set():
                 if self.stop.wait(0.25):
-                    return self.connection.runtime.post(lambda: self.on_stop())
+                    self.on_stop()
+                    return
 
         try:
             threading.Thread(target=watch, name="claimlock-stop", daemon=True).start()
@@ -121,12 +127,10 @@ class Campaign(RetryLoop):
         self, core: Core, lock: LockRequest, grace: Duration, report: ErrorCallback | None, stop: threading.Event | None
     ) -> None:
         super().__init__(core, f"leading {lock.resource!r}", _MAX_CAMPAIGN_BACKOFF, report, stop)
-        self.core, self.grace, self._lock = core, wire.seconds(grace), lock
+        self.grace, self._lock = durations.seconds(grace), lock
 
     async def _acquire(self) -> HandleRef[LockCore]:
-        ref = await self.core.acquire(self._lock, None, fail_on_outage=True)
-        ref.held.is_running = True
-        return ref
+        return await held_lock.acquire(self.connection, self._lock, None, self._perform)
 
     def lead(self, work: Callable[[int, threading.Event], object]) -> Any:
         with self.watching_stop(), contextlib.suppress(concurrent.futures.CancelledError):
@@ -136,7 +140,7 @@ class Campaign(RetryLoop):
                     if term.is_active():
                         term.result = work(term.lock.fencing_token, cancelled)
                 cancelled.set()
-                self.core.run_cleanup(term.lock.cleanup())
+                run_cleanup(term.lock.cleanup())
                 if term.conclude():
                     return term.result
 
@@ -156,15 +160,15 @@ class Campaign(RetryLoop):
             # The work has its own task, so that the grace period starts even if the work suppresses its cancellation.
             task = asyncio.create_task(run())
             canceller = asyncio.create_task(cancel_when(ended := asyncio.Event()))
-            term = _Term(self, ref, functools.partial(stream.post, task.get_loop(), ended.set))
+            term = _Term(self, ref, functools.partial(waiting.post, task.get_loop(), ended.set))
             while not task.done():
                 try:
                     await asyncio.wait([task])
                 except asyncio.CancelledError as cancellation:
                     term.fatal = term.fatal or cancellation
-                    self.connection.runtime.post(term.resign)
+                    term.resign()
             canceller.cancel()
-            await self.core.wait_cleanup(term.lock.cleanup())
+            await wait_cleanup(term.lock.cleanup())
             if term.conclude():
                 return term.result
 
@@ -174,6 +178,7 @@ class _Term:
 
     def __init__(self, campaign: Campaign, ref: HandleRef[LockCore], cancel_work: Callable[[], object]) -> None:
         self.lock = ref.held
+        self.lock.is_running = True
         self.result: object = None
         self.fatal: BaseException | None = None
         self._campaign, self._ref = campaign, ref.mark_delivered()
@@ -181,9 +186,9 @@ class _Term:
         self._began = clock.monotonic()
         self._is_finished = self._was_cancelled_early = False
         self._errors: list[Exception] = []
-        self._grace_timer: asyncio.TimerHandle | None = None
+        self._has_resigned = False
         campaign.on_stop = self.resign
-        self.lock.loss.on_loss(self._cancel)
+        self._stop_watching = self.lock.loss.on_loss(self._cancel)
 
     def is_active(self) -> bool:
         return not (self.fatal or self.lock.loss.loss or self._campaign.stop.is_set())
@@ -195,9 +200,10 @@ class _Term:
             cancel()
 
     def resign(self) -> None:
-        """Cancels the work and starts its grace period. Call on the core's loop."""
-        if self._grace_timer is None and not self.lock.is_settled:
-            self._grace_timer = asyncio.get_running_loop().call_later(self._campaign.grace, self.lock.leave)
+        """Cancels the work and starts its grace period."""
+        if not (self._has_resigned or self.lock.is_settled):
+            self._has_resigned = True
+            self.lock.connection.runtime.worker.call_later(self._campaign.grace, self.lock.leave)
         self._cancel()
 
     @contextlib.contextmanager
@@ -221,8 +227,7 @@ class _Term:
 
     def conclude(self) -> bool:
         """Reports errors after the lock is settled. Returns whether the work is finished."""
-        self.lock.loss.remove_callback(self._cancel)
-        self._campaign.connection.runtime.post(lambda: self._grace_timer.cancel() if self._grace_timer else None)
+        self._stop_watching()
         for error in self._errors:
             self._campaign.report(error)
         if self.fatal:
@@ -237,25 +242,22 @@ class _Term:
 class Observer(RetryLoop):
     def __init__(self, core: Core, name: str, on_error: ErrorCallback | None, stop: threading.Event | None) -> None:
         super().__init__(core, f"observing {name!r}", _MAX_WATCH_BACKOFF, on_error, stop)
-        self._message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=wire.lock_name(name))
+        self._name = name
+        self._known: int | None = None
+        """The fencing token last reported; 0 for a vacancy."""
 
     async def next_state(self) -> Leader | None:
-        message = self._message
         while True:
             next_poll = clock.monotonic() + _MIN_POLL_INTERVAL
-            response = await self.connection.call("WatchLock", message, fail_on_outage=True)
+            state = replies.leader(
+                await self._perform(self.connection.native.watch(self._name, self._known, _POLL_WAIT))
+            )
             self.backoff = _INITIAL_BACKOFF
-            if not message.HasField("wait") or response.holder.fencing_token != message.known_fencing_token:
-                message.known_fencing_token = response.holder.fencing_token
-                message.wait.CopyFrom(wire.to_wire(_POLL_WAIT))
-                return _leader_of(response)
-            await asyncio.sleep(next_poll - clock.monotonic())
+            known, self._known = self._known, state.fencing_token if state else 0
+            if known != self._known:
+                return state
+            await self._sleep(next_poll - clock.monotonic())
 
 
 async def leader(core: Core, name: str) -> Leader | None:
-    message = pb.WatchLockRequest(tenant=core.settings.tenant, resource=wire.lock_name(name))
-    return _leader_of(await core.connection().call("WatchLock", message))
-
-
-def _leader_of(response: pb.WatchLockResponse) -> Leader | None:
-    return Leader(response.holder.holder, response.holder.fencing_token) if response.HasField("holder") else None
+    return replies.leader(await perform(core.connection().native.watch(name, None, 0)))

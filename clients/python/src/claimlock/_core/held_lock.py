@@ -1,156 +1,135 @@
-"""Held locks. Methods run on the core's loop unless marked thread-safe."""
+"""Acquires and holds locks. Thread-safe."""
 
-import asyncio
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, cast
 
-from ..errors import LeaseLost, Loss, UsageError
-from ..request import Duration
-from ..v1 import coordination_pb2 as pb
-from .handles import SETTLED, Held
-from .lease.lease import OnExpiry, Renewal, Renewed
-from .lease.loss import CLOSED, lease_lost
-from .transport import failure, wire
-from .util import clock
+from .._native import Grant, Op
+from ..errors import LeaseLost, Loss, LossReason, UsageError
+from ..request import Duration, LockRequest
+from . import replies, tokens
+from .connection import Connection
+from .handles import DEFAULT_LEASE, SETTLED, HandleRef, Held
+from .replies import CLOSED, lease_lost
+from .util.durations import milliseconds
+from .waiting import Work, perform
 
-if TYPE_CHECKING:
-    from .connection import Connection
+
+def check_options(lock: LockRequest) -> None:
+    if not lock.renew and lock.lease is None:
+        raise ValueError(f"renew=False needs an explicit lease for {lock.resource!r}")
+    if not lock.renew and lock.end_on_close:
+        raise ValueError(f"renew=False and end_on_close are mutually exclusive, but both are set for {lock.resource!r}")
+
+
+async def acquire(
+    connection: Connection,
+    lock: LockRequest,
+    wait: Duration | None,
+    campaign: Callable[[Op], Awaitable[Any]] | None = None,
+) -> HandleRef[LockCore]:
+    """An election passes its own ``perform`` as ``campaign``. Its wait fails in an outage, so that it can report it.
+
+    Raises:
+        LockHeld: the lock is still held after the wait.
+        LeaseLost: the supplied token is spent.
+    """
+    check_options(lock)
+    op = connection.native.acquire(lock, wait, campaign is not None)
+    reply = await (campaign or perform)(tokens.supplied(op, 0 if lock.token else 1))
+    if type(reply) is not Grant:
+        raise replies.lock_refusal(lock.resource, reply)
+    # Errors have the name as given, not its hash.
+    return HandleRef(LockCore(connection, reply, f"the lock on {lock.resource!r}", is_fixed=not lock.renew))
+
+
+async def adopt(connection: Connection, ticket: str) -> HandleRef[LockCore]:
+    try:
+        reply = await perform(connection.native.adopt(ticket))
+    except ValueError:
+        # The ticket contains the lock's token, so it must stay out of logs.
+        raise ValueError("the lock ticket is malformed: pass the result of hand_over() unchanged") from None
+    resource = ticket.split(":", 5)[-1]
+    if type(reply) is not Grant:
+        raise replies.lock_refusal(resource, reply)
+    return HandleRef(LockCore(connection, reply, f"the lock on {resource!r}", is_fixed=True))
 
 
 class LockCore(Held):
-    """A held lock."""
+    """A held lock, or a group of them that are released or lost together."""
 
-    _on_expiry = OnExpiry.STOP
-    is_fixed = False
     _is_released = False
     """Whether the holder has released the lock or handed it over."""
 
     def __init__(
-        self,
-        connection: Connection,
-        message: pb.AcquireLockRequest,
-        end_on_close: bool,
-        granted: pb.LockAcquired,
-        sent: float,
-        is_generated: bool,
+        self, connection: Connection, grant: Grant, what: str, *, is_fixed: bool, is_group: bool = False
     ) -> None:
-        self.what = f"the lock on {message.resource!r}"
-        self.resource = message.resource
-        self.token = granted.lock_token
-        self._tenant = granted.tenant
-        self.fencing_token = granted.fencing_token
-        self._message = message
-        self._is_token_generated = is_generated
-        # The lease starts after the time spent in the queue.
-        until = sent + wire.from_wire(granted.waited) + wire.from_wire(granted.lease_left)
-        super().__init__(connection, message, until, wire.from_wire(message.lock_delay) if end_on_close else None)
+        super().__init__(connection, grant)
+        self.what, self.is_fixed, self._is_group = what, is_fixed, is_group
+        self.members = grant.locks()
+        self.resource, self.token, self.fencing_token = ("", "", 0) if is_group else self.members[0][:3]
 
-    def _lease_ref(self) -> pb.LeaseRef:
-        lock = pb.LockRef(resource=self.resource, lock_token=self._message.lock_token)
-        return pb.LeaseRef(tenant=self._message.tenant, lock=lock)
+    def _record_loss(self, loss: Loss | None) -> None:
+        # Expiry is the planned end of a fixed lease, unless its work is still running.
+        if not (self.is_fixed and loss and loss.reason is LossReason.NOT_RENEWED) or self.is_running:
+            super()._record_loss(loss)
+
+    def _report_dropped(self) -> None:
+        # A throttle drops its handle on purpose.
+        if not self.is_fixed:
+            super()._report_dropped()
 
     def lease_error(self) -> LeaseLost | None:
         return lease_lost(self.what, SETTLED) if self._is_released else super().lease_error()
 
     def raise_unless_held(self) -> None:
-        """Thread-safe."""
+        self.check()
         if error := self.lease_error():
             raise error
 
     def hand_over(self) -> str:
-        """Ends this handle's ownership, and returns the ticket. Thread-safe."""
-        raise ValueError(f"hand_over needs renew=False, but {self.what} is renewed in the background")
+        """Ends this handle's ownership, and returns the ticket."""
+        if not self.is_fixed:
+            raise ValueError(f"hand_over needs renew=False, but {self.what} is renewed in the background")
+        self.raise_unless_held()
+        self.loss.is_handed_over = self._is_released = True
+        self.leave()
+        return self._grant.ticket()
 
     async def renew(self, lease: Duration | None) -> float:
-        self.check()
         self.raise_unless_held()
-        sent = clock.monotonic()
-        call = await self.loss.race(self._renew_by_call(sent + self._connection.timeout, lease))
+        reply = await perform(self._grant.renew(lease))
         # A late response must not revive the lock.
         self.raise_unless_held()
-        renewal = call.result()
-        if isinstance(renewal, Loss):
-            self._detach()
-            self.loss.notify(renewal)
-            raise lease_lost(self.what, renewal)
-        self._extend(sent + renewal.lease_left)
-        return max(sent + renewal.lease_left - clock.monotonic(), 0.0)
+        return cast(float, reply)
 
-    def _extend(self, until: float) -> None:
-        """Does nothing, because background renewal tracks its own expiry, which is never too late."""
-
-    async def _renew_by_call(self, deadline: float, lease: Duration | None = None) -> Renewal:
-        message = pb.RenewLockRequest(
-            tenant=self._message.tenant, resource=self.resource, lock_token=self._message.lock_token
-        )
-        if lease is not None:
-            message.lease.CopyFrom(wire.to_wire(lease))
-            message.has_default_lock_delay = self._message.HasField("default_lock_delay")
-        elif self._message.HasField("lease"):
-            message.lease.CopyFrom(self._message.lease)
-        response: pb.RenewLockResponse = await self._connection.call("RenewLock", message, deadline=deadline)
-        outcome = response.WhichOneof("outcome")
-        if outcome == "renewed":
-            return Renewed(wire.from_wire(response.renewed.lease_left))
-        if outcome == "lost":
-            return wire.loss(response.lost)
-        raise failure.unknown_outcome("RenewLock")
-
-    def fence_fields(self) -> dict[str, object]:
-        """Describes the holder to the SQL functions. Thread-safe."""
+    def fence_fields(self) -> list[dict[str, object]]:
+        """Describes the holder of each lock to the SQL functions."""
         self.check()
-        if self._message.mode == pb.LOCK_MODE_SHARED:
-            raise UsageError(f"fence needs an EXCLUSIVE lock, but {self.what} is SHARED")
-        if not self._tenant:
-            raise UsageError("the server sent no tenant for this lock")
-        return {
-            "tenant": self._tenant,
-            "resource": self.resource,
-            "token": self.fencing_token,
-            "lease_ms": wire.milliseconds(self._lease_duration),
-        }
+        fields: list[dict[str, object]] = []
+        for resource, _, token, tenant, is_shared, lease in self.members:
+            if is_shared:
+                raise UsageError(f"fence needs an EXCLUSIVE lock, but the lock on {resource!r} is SHARED")
+            if not tenant:
+                raise UsageError("the server sent no tenant for this lock")
+            lease_ms = milliseconds(DEFAULT_LEASE if lease is None else lease)
+            fields.append({"tenant": tenant, "resource": resource, "token": token, "lease_ms": lease_ms})
+        return fields
 
-    async def release(self) -> float:
+    async def release(self, *, ends_block: bool = False) -> float:
         self.check()
-        message, was_held = release_of(self._message), self.loss.loss is None
-        span = self._take_span()
-        try:
-            response: pb.ReleaseLockResponse = await self._connection.call("ReleaseLock", message)
-        except asyncio.CancelledError:
-            self._connection.call_in_background("ReleaseLock", message)
-            raise
-        finally:
+        if self.loss.is_handed_over:
+            return 0.0
+        # Releasing a lost lock would skip its lock delay.
+        unless_lost, loss = (self.is_fixed or self._is_group) and not self._is_released, self.loss.loss
+        if (unless_lost or ends_block) and loss is not None and loss is not CLOSED:
+            self._record_in(self._take_span(), loss)
             self._stop_renewing()
-        outcome = response.WhichOneof("outcome")
-        if outcome == "lost":
-            raise self._lost(response.lost, span)
-        if outcome is None:
-            raise failure.unknown_outcome("ReleaseLock")
-        self._is_released |= was_held
-        return wire.from_wire(response.released.free_in)
+            raise lease_lost(self.what, loss)
+        free_in = await self._end_with(partial(self._grant.release, unless_lost))
+        self._is_released |= loss is None
+        return cast(float, free_in)
 
-    def _roll_back(self) -> None:
-        if self._is_token_generated:
-            self._connection.call_in_background("ReleaseLock", release_of(self._message))
-
-    def cleanup(self) -> Callable[[], Coroutine[Any, Any, None]] | None:
-        """Returns the cleanup for the end of a ``with`` block, if any. Thread-safe and fork-safe.
-
-        The cleanup raises ``LeaseLost`` if the lock was lost.
-        """
-        if self.is_settled or not self.is_owner_process():
-            return None
-        return self._end
-
-    async def _end(self) -> None:
-        error = self.loss.error(self.what)
-        if error is not None and error.loss is not CLOSED:
-            self._stop_renewing()
-            raise error
-        await self.release()
-
-
-def release_of(acquisition: pb.AcquireLockRequest) -> pb.ReleaseLockRequest:
-    return pb.ReleaseLockRequest(
-        tenant=acquisition.tenant, resource=acquisition.resource, lock_token=acquisition.lock_token
-    )
+    def cleanup(self) -> Work[float] | None:
+        """Returns the cleanup for the end of a ``with`` block, if any. It raises ``LeaseLost`` if the lock was lost."""
+        return None if self.is_settled or not self.is_owner_process() else self.release(ends_block=True)

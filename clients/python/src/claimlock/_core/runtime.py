@@ -1,206 +1,103 @@
-"""The core's background thread. Each process has one.
+"""What all clients in a process share, and what happens to it at a fork or at exit.
 
-At a fork, grpc pauses its own threads, and fails if another thread is inside grpc. This thread makes all calls, so it
-is paused too. The parent then resumes. The child starts a new runtime and never uses or frees the inherited one.
-
-Sending a Claim from the caller's event loop would save CPU. But if that loop blocked before reading the reply, nothing
-would renew the grant, and its key could become uncertain before the work had started.
+A forked child starts afresh. It closes the connections that it inherits, so that the server notices if the parent dies.
 """
 
-import asyncio
 import atexit
 import contextlib
-import functools
 import logging
 import os
 import sys
-import threading
 import weakref
-from collections.abc import Callable, Coroutine
-from typing import Any, Protocol
+from typing import Protocol
 
-from .transport import stream, trace
-from .util import green
-from .util.event_loop import EventLoop
-from .util.forks import can_fork
-from .util.job import Job
-
-log = logging.getLogger("claimlock")
-
-# Seconds that a fork waits for the thread to pause. The thread never blocks for long.
-_PAUSE_TIMEOUT = 5.0
-# Seconds that process exit or client close waits for releases, and for results that are not stored yet.
-CLOSE_TIMEOUT = 2.0
-COMPLETION_TIMEOUT = 10.0
+from .. import _native
+from . import telemetry
+from .background import Inbox, Worker
 
 
 class Closable(Protocol):
     """A resource that is closed at process exit."""
 
-    pid: int
+    def start_closing(self) -> None:
+        """Does not wait, so that all resources share the time limits."""
 
-    async def close(self) -> None: ...
+    def finish_closing(self) -> None: ...
 
 
 class Runtime:
-    """The loop and its thread."""
+    """The threads that do not depend on a caller. A slow log handler or span exporter delays only the second."""
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        # Bypass the application's event loop policy, for consistent behaviour.
-        self.loop = EventLoop()
-        self.lock = threading.Lock()
-        """Guards per-process initialization."""
-        self._resumed = threading.Event()
-        self.thread = threading.Thread(target=self._run, name="claimlock", daemon=True)
+        self.worker = Worker("claimlock")
+        self.telemetry = Worker("claimlock-telemetry", telemetry.emit)
+        self.inboxes: weakref.WeakKeyDictionary[object, Inbox] = weakref.WeakKeyDictionary()
+        """By asyncio loop or gevent hub."""
+        self._open: weakref.WeakKeyDictionary[Closable, None] = weakref.WeakKeyDictionary()
 
-    def _run(self) -> None:
-        green.adapt()
-        self.loop.run_forever()
+    def close_at_exit(self, closable: Closable) -> None:
+        """Closes the resource at process exit, unless it is garbage-collected first."""
+        self._open[closable] = None
 
-    def submit[T](self, make: Callable[[], Coroutine[Any, Any, T]], on_done: Callable[[], object]) -> Job[T]:
-        """Starts a coroutine on the loop, in the caller's context."""
-        if threading.current_thread() is self.thread:
-            raise RuntimeError("calling the client from its background thread would deadlock")
-        return Job(self.loop, make, on_done)
-
-    def run[T](self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
-        """Runs a coroutine on the loop and blocks. With ``cancel``, an exception such as KeyboardInterrupt stops it."""
-        pending = threading.Lock()
-        pending.acquire()
-        job = self.submit(make, pending.release)
-        try:
-            pending.acquire()
-        except BaseException:
-            if cancel:
-                job.cancel()
-            raise
-        else:
-            return job.result()
-        finally:
-            # A traceback must not keep an undelivered grant alive, or it would not be released.
-            del job
-
-    async def wait[T](self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
-        """Runs a coroutine on the loop and awaits it. With ``cancel``, cancellation propagates to it."""
-        loop = asyncio.get_running_loop()
-        ended: asyncio.Future[None] = loop.create_future()
-        job = self.submit(make, functools.partial(stream.post, loop, stream.wake, ended))
-        try:
-            await ended
-        except asyncio.CancelledError:
-            if cancel:
-                job.cancel()
-            raise
-        else:
-            return job.result()
-        finally:
-            del job
-
-    def post(self, work: Callable[[], object]) -> None:
-        """Schedules a callback on the loop. Safe to call from any thread and from finalizers."""
-        self.loop.post(work)
-
-    def pause(self) -> None:
-        self._resumed.clear()
-        paused = threading.Event()
-
-        def block() -> None:
-            paused.set()
-            self._resumed.wait()
-
-        self.loop.post(block)
-        if not paused.wait(_PAUSE_TIMEOUT):
-            log.warning("forking during a claimlock call: the child may not be able to use grpc")
-
-    def resume(self) -> None:
-        self._resumed.set()
+    def close_all(self) -> None:
+        closables = [closable for ref in self._open.keyrefs() if (closable := ref())]
+        for closable in closables:
+            closable.start_closing()
+        for closable in closables:
+            closable.finish_closing()
 
 
-_lock = threading.Lock()
-_current: Runtime | None = None
-_open: weakref.WeakSet[Closable] = weakref.WeakSet()
-# Keeps objects inherited from the parent alive, so that their destructors never run in the child.
-_inherited: list[object] = []
-_was_warned = False
+# Threads may race to add an entry. A mutex could be inherited locked.
+_by_pid: dict[int, Runtime] = {}
+# Keeps the parent's objects alive, so that their descriptors are not reused while a hub still watches them.
+_inherited: list[Runtime] = []
 
 
 def current() -> Runtime:
     """Returns this process's runtime, starting it on first use."""
-    global _current
-    found = _current
-    if found is not None and found.pid == os.getpid():
-        return found
-    with _lock:
-        if _current is not None and _current.pid == os.getpid():
-            return _current
-        _inherited.append(_current)
-        created = _current = Runtime()
-    # Under gevent this switches greenlets, which would deadlock on a lock that was created before patching.
-    trace.detached(created.thread.start)
-    _register_worker_finalizer()
-    return created
+    if (found := _by_pid.get(pid := os.getpid())) is None:
+        created = Runtime()
+        if (found := _by_pid.setdefault(pid, created)) is created:
+            _start(created)
+    return found
 
 
-def close_at_exit(closable: Closable) -> None:
-    """Closes the resource at process exit, unless it is garbage-collected first."""
-    with _lock:
-        _open.add(closable)
-
-
-def _before_fork() -> None:
-    global _was_warned
-    running = _current
-    if running is None or running.pid != os.getpid() or threading.current_thread() is running.thread:
-        return
-    if not can_fork() and not _was_warned:
-        _was_warned = True
-        log.warning(
-            "forking after using claimlock, but grpc was imported before claimlock without fork support: "
-            "the child may hang. Set GRPC_ENABLE_FORK_SUPPORT=1, or import claimlock first"
-        )
-    running.pause()
-
-
-def _after_fork_in_parent() -> None:
-    if _current is not None:
-        _current.resume()
-
-
-def _after_fork_in_child() -> None:
-    global _lock, _current, _open
-    _inherited.extend((_current, _lock, _open, list(_open)))
-    _lock, _current, _open = threading.Lock(), None, weakref.WeakSet()
-    stream.reset_after_fork()
-
-
-def at_exit() -> None:
-    """Closes this process's clients, with a bounded wait."""
-    running = _current
-    if running is None or running.pid != os.getpid() or not running.thread.is_alive():
-        return
-    with _lock:
-        closables = [closable for closable in _open if closable.pid == os.getpid()]
-
-    async def close() -> None:
-        await asyncio.gather(*(closable.close() for closable in closables), return_exceptions=True)
-
-    if closables:
-        closed = threading.Event()
-        with contextlib.suppress(Exception):
-            running.submit(close, closed.set)
-            closed.wait(COMPLETION_TIMEOUT + 0.5)
-
-
-def _register_worker_finalizer() -> None:
-    """multiprocessing workers exit without running ``atexit`` handlers."""
+def _start(runtime: Runtime) -> None:
+    runtime.worker.thread.start()
+    runtime.telemetry.thread.start()
+    # This precedes the exit handler of a tracer provider that has been set up.
+    atexit.register(telemetry.flush, runtime.telemetry, runtime.pid)
+    # multiprocessing workers exit without running the handlers that they inherit.
     processes = sys.modules.get("multiprocessing.process")
     if processes is not None and processes.parent_process() is not None:
         from multiprocessing import util
 
         util.Finalize(None, at_exit, exitpriority=-100)
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet is not None and eventlet.is_monkey_patched("thread"):
+        logging.getLogger("claimlock").warning(
+            "eventlet is not supported: each call blocks every green thread. Use gevent or threads"
+        )
+
+
+def at_exit() -> None:
+    """Closes this process's clients, with a bounded wait."""
+    if runtime := _by_pid.get(os.getpid()):
+        runtime.close_all()
+
+
+def _after_fork_in_child() -> None:
+    for descriptor in _native.after_fork_in_child():
+        # The parent may be a daemon that has closed all of its descriptors.
+        with contextlib.suppress(OSError):
+            os.close(descriptor)
+    _inherited.extend(_by_pid.values())
+    _by_pid.clear()
 
 
 atexit.register(at_exit)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+    os.register_at_fork(
+        before=_native.before_fork, after_in_parent=_native.after_fork_in_parent, after_in_child=_after_fork_in_child
+    )

@@ -5,7 +5,6 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from .._core.transport import wire
 from ..request import Request
 from . import codecs
 
@@ -13,9 +12,14 @@ from . import codecs
 def as_json(value: object) -> bytes | None:
     """The value as JSON, or ``None`` if ``json.dumps`` rejects it."""
     try:
-        return wire.to_json(value)
+        return to_json(value)
     except TypeError, ValueError:
         return None
+
+
+def to_json(value: object) -> bytes:
+    """Serializes deterministically."""
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode()
 
 
 def plain_json(value: object) -> bytes | None:

@@ -17,10 +17,10 @@ import zlib
 from typing import Any
 from weakref import WeakValueDictionary
 
-from .._core.transport import wire
 from ..errors import ResponseGone
 from ..request import Response
 from . import codecs
+from .fingerprint import to_json
 
 JSON_HEADER = ("content-type", b"application/json")
 TYPES_HEADER = "claimlock-python-types"
@@ -33,7 +33,7 @@ def encode(value: object) -> Response:
     try:
         data, shape = _split(value)
         if shape is None:
-            return Response(0, (JSON_HEADER,), wire.to_json(data))
+            return Response(0, (JSON_HEADER,), to_json(data))
         body = json.dumps(data, ensure_ascii=False, separators=(",", ":")).encode()
     except (TypeError, ValueError, RecursionError) as error:
         raise TypeError(

@@ -1,20 +1,22 @@
 """A circuit breaker that spares fail-open requests the call timeout while the server is unreachable."""
 
-import asyncio
 import contextlib
+import copy
 from collections.abc import Awaitable
 from weakref import WeakKeyDictionary
 
+from .._core import failure
+from .._core.background import Task
 from .._core.client import Core
 from .._core.connection import Connection
-from .._core.lease.acquisition import new_token
-from .._core.transport import failure, trace
+from .._core.util.clock import monotonic
+from .._core.waiting import perform
 from ..errors import CallFailed, ErrorKind
 from ..request import Request
-from ..v1 import coordination_pb2 as pb
 
 # Requests wait for a probe until it is this many seconds old.
 _PROBE_WAIT = 0.25
+_POLL_INTERVAL = 0.002
 _UNREACHABLE = (ErrorKind.UNAVAILABLE, ErrorKind.DEADLINE_EXCEEDED)
 
 
@@ -23,7 +25,7 @@ class Breaker:
 
     def __init__(self) -> None:
         self.outage: CallFailed | None = None
-        self._probe: asyncio.Task[None] | None = None
+        self._probe: Task | None = None
         self._wait_until = 0.0
 
     async def observe[T](self, call: Awaitable[T]) -> T:
@@ -33,32 +35,27 @@ class Breaker:
         except CallFailed as error:
             if error.reason != failure.OVERLOADED:
                 # A copy has no traceback, which would keep the request alive.
-                self.outage = failure.clone(error) if error.kind in _UNREACHABLE else None
-            elif error.args != failure.shed().args:  # The server sent it, not the limiter.
+                self.outage = copy.copy(error) if error.kind in _UNREACHABLE else None
+            elif not failure.was_shed(error):
                 self.outage = None
             raise
         self.outage = None
         return result
 
-    async def check(self, core: Core, request: Request) -> None:
-        """Raises the last failure unless a probe finds the server reachable. Runs on the client's loop."""
-        now = asyncio.get_running_loop().time()
-        if self._probe is None or self._probe.done():
-            self._probe = trace.detached(asyncio.create_task, self._run_probe(core, request))
-            self._wait_until = now + _PROBE_WAIT
-        await asyncio.wait([self._probe], timeout=max(self._wait_until - now, 0))
+    async def check(self, connection: Connection, request: Request) -> None:
+        """Raises the last failure unless a probe finds the server reachable. It is one of the core's coroutines."""
+        probe = self._probe
+        if probe is None or probe.is_done():
+            self._wait_until = monotonic() + _PROBE_WAIT
+            probe = self._probe = connection.in_background(self._run_probe(connection, request))
+        while not probe.is_done() and monotonic() < self._wait_until:
+            await connection.sleep(_POLL_INTERVAL)
         if (outage := self.outage) is not None:
-            raise failure.clone(outage)
+            raise copy.copy(outage)
 
-    async def _run_probe(self, core: Core, request: Request) -> None:
-        # Renewing with an unused token reads the store and changes nothing.
-        message = pb.RenewClaimRequest(
-            tenant=core.settings.tenant, scope=request.scope, key=request.key, claim_token=new_token()
-        )
-        connection = core.connection()
-        deadline = connection.runtime.loop.time() + connection.timeout
+    async def _run_probe(self, connection: Connection, request: Request) -> None:
         with contextlib.suppress(CallFailed):
-            await self.observe(connection.transport.call("RenewClaim", message, deadline, is_probe=True))
+            await self.observe(perform(connection.native.probe(request.scope, request.key)))
 
 
 _breakers: WeakKeyDictionary[Connection, Breaker] = WeakKeyDictionary()

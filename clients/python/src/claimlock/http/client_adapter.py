@@ -4,8 +4,8 @@ import logging
 from collections.abc import Awaitable
 from typing import Protocol
 
-from .._core.client import Core, CoroutineFactory
-from .._core.transport.limiter import sheds_at_once
+from .._core import waiting
+from .._core.client import Core, sheds_at_once
 from ..aio import AsyncClaim, AsyncClaimlock
 from ..client import Claim, Claimlock
 from ..errors import LeaseLost, Loss
@@ -22,8 +22,8 @@ class ClientAdapter[C: Claim | AsyncClaim](Protocol):
     def core(self) -> Core | None:
         """The client's core."""
 
-    async def wait[T](self, core: Core, make: CoroutineFactory[T]) -> T:
-        """Runs a coroutine on a client's loop."""
+    async def wait[T](self, work: waiting.Work[T]) -> T:
+        """Runs one of the core's coroutines."""
 
     async def begin(self, request: Request) -> Attempt[C]:
         """Requests a claim."""
@@ -47,8 +47,8 @@ class AsyncAdapter:
     def core(self) -> Core | None:
         return getattr(self._client or default_async_client(), "_core", None)
 
-    async def wait[T](self, core: Core, make: CoroutineFactory[T]) -> T:
-        return await core.wait(make)
+    async def wait[T](self, work: waiting.Work[T]) -> T:
+        return await waiting.wait(work)
 
     async def begin(self, request: Request) -> Attempt[AsyncClaim]:
         token = sheds_at_once.set(True)
@@ -85,8 +85,8 @@ class BlockingAdapter:
     def core(self) -> Core | None:
         return getattr(self._client or default_client(), "_core", None)
 
-    async def wait[T](self, core: Core, make: CoroutineFactory[T]) -> T:
-        return core.run(make)
+    async def wait[T](self, work: waiting.Work[T]) -> T:
+        return waiting.run(work)
 
     async def begin(self, request: Request) -> Attempt[Claim]:
         token = sheds_at_once.set(True)
@@ -115,7 +115,7 @@ class BlockingAdapter:
 
 
 def complete_later(claim: Claim | AsyncClaim, response: Response | None, response_retention: Duration | None) -> None:
-    """Retries completion on the client's background thread."""
+    """Retries completion in the background."""
     claim._claim.complete_later(response, response_retention)
 
 

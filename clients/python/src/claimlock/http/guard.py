@@ -13,11 +13,10 @@ from typing import Any, NoReturn
 
 from .. import outcome
 from .._core.effects.step_log import CONFLICTS, RETRY_AFTER, OpenTransaction
+from .._core.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
 from .._core.idempotency import transaction
 from .._core.idempotency.credentials import UnfilteredRequest
-from .._core.transport import wire
-from .._core.transport.failure import DATA_LOSS_UNACKNOWLEDGED, OVERLOADED, UNKNOWN_OUTCOME
-from .._core.util import monitoring
+from .._core.util import durations, monitoring
 from ..aio import AsyncClaim
 from ..client import Claim
 from ..errors import CallFailed, CallPending, ClaimlockError, ErrorKind, Loss, Mismatch
@@ -178,7 +177,7 @@ class Guard[R, C: Claim | AsyncClaim]:
             return await self._adapter.begin(asked)
         breaker = breaker_of(core)
         if fail_open and breaker.outage is not None:
-            await self._adapter.wait(core, lambda: breaker.check(core, asked))
+            await self._adapter.wait(breaker.check(core.connection(), asked))
         return await breaker.observe(self._adapter.begin(asked))
 
     async def _join(self, incoming: Incoming[R], outer: Execution[Any, Any]) -> Answer | None:
@@ -209,10 +208,10 @@ class Guard[R, C: Claim | AsyncClaim]:
     async def upgrade(self, subject: Subject[R], outer: Execution[Any, Any]) -> Answer | None:
         """Repeats the claim with its token, so that MARK_UNCERTAIN applies even if this process is killed."""
         try:
-            reply = await self._adapter.wait(outer.claim._core, outer.send_upgrade)
+            is_held = await self._adapter.wait(outer.send_upgrade())
         except ClaimlockError as error:
             return await self._refused(subject, error, outer.fail_open)
-        if reply.HasField("claimed"):
+        if is_held:
             return None
         return await self.problem(subject.request, Problem.LOST, "Another attempt took over. Retry the request.", 1)
 
@@ -365,20 +364,14 @@ class Execution[R, C: Claim | AsyncClaim]:
         self.asked = asked
         self._response_retention = guard.options.response_retention
 
-    async def send_upgrade(self) -> Any:
-        """The call behind ``Guard.upgrade``. Runs on the client's loop."""
+    async def send_upgrade(self) -> bool:
+        """The call behind ``Guard.upgrade``. It is one of the core's coroutines."""
         self.asked = replace(self.asked, on_lease_over=OnLeaseOver.MARK_UNCERTAIN)
-        message, core = wire.claim_request(self.asked), self.claim._core
-        message.claim_token = self.claim.token
-        message.tenant = message.tenant or core.settings.tenant
-        message.ClearField("wait")
-        return await core.connection().call("Claim", message, wait_end=0.0)
+        return await self.claim._claim.mark_uncertain()
 
     async def refuse_late(self) -> NoReturn:
         """Frees a key that was claimed after a timeout had responded, when no layer is left to store a response."""
-        await self._adapter.wait(
-            self.claim._core, lambda: self.claim._claim.abandon(Effect.NONE, TOO_LATE, keep_checkpoint=True)
-        )
+        await self._adapter.wait(self.claim._claim.abandon(Effect.NONE, TOO_LATE, keep_checkpoint=True))
         raise RuntimeError(TOO_LATE)
 
     def record_error(self, error: BaseException | None) -> None:
@@ -552,9 +545,8 @@ class Execution[R, C: Claim | AsyncClaim]:
 
     def _end_timed_out(self) -> None:
         _log.warning("a timeout inside the idempotency middleware leaves the key uncertain: move the timeout outside")
-        connection, wait = self.claim._core.connection(), wire.seconds(self._guard.options.late_response_timeout)
-        ending = self.handlers.end_uncertain(self.claim, self.send_upgrade, wait)
-        connection.runtime.post(lambda: connection.in_background(ending))
+        wait = durations.seconds(self._guard.options.late_response_timeout)
+        self.claim._claim.connection.in_background(self.handlers.end_uncertain(self.claim, self.send_upgrade, wait))
 
     async def _abandon(self, reason: str) -> None:
         if self.handlers.preempted_by(500):

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Coroutine
 from typing import Any
 
-from .._core.transport.stream import wake
+from .._core.waiting import wake
 
 _log = logging.getLogger("claimlock.http")
 # The event loop keeps only weak references to tasks.

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from .._core.util.clock import monotonic
 from .._core.util.deferred import is_async
 from ..aio import AsyncClaim
 from ..client import Claim
@@ -60,17 +61,16 @@ class Handlers:
     async def end_uncertain(
         self, claim: Claim | AsyncClaim, upgrade: Callable[[], Awaitable[object]], wait: float
     ) -> None:
-        """Keeps the lease until the handler ends, and leaves the key uncertain. Runs on the client's loop."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + wait
+        """Keeps the lease until the handler ends, and leaves the key uncertain. Runs in the background."""
+        sleep, deadline = claim._claim.connection.sleep, monotonic() + wait
         # Abandoning before the policy has changed would let a retry run.
         while not claim._claim.is_settled:
             with suppress(CallFailed):
                 await upgrade()
                 break
-            await asyncio.sleep(_RETRY_DELAY)
-        while self.running and clock() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_INTERVAL)
+            await sleep(_RETRY_DELAY)
+        while self.running and monotonic() < deadline:
+            await sleep(_POLL_INTERVAL)
         with suppress(ClaimlockError):
             await claim._claim.end(Effect.UNKNOWN, "a timeout responded in place of the handler")
 

@@ -9,8 +9,8 @@ from typing import Any, overload
 from .._core.effects.call_step import check_resend_within
 from .._core.effects.run import Run, encode_input
 from .._core.effects.steps import decode, encode
-from .._core.handles import step_reference
 from .._core.util import deferred
+from .._native import step_reference
 from ..errors import NoEffect, UsageError
 from ..resumable import Resumable
 from ..steps import NotFound

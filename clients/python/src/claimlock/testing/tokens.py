@@ -5,7 +5,7 @@ import itertools
 import threading
 from collections.abc import Iterator
 
-from .._core.lease import acquisition
+from .._core import tokens as source
 
 __all__ = ["fixed_tokens"]
 
@@ -27,8 +27,8 @@ def fixed_tokens(*tokens: str) -> Iterator[list[str]]:
             given.append(token)
             return token
 
-    made, acquisition.new_token = acquisition.new_token, next_token
+    made, source.next_token = source.next_token, next_token
     try:
         yield given
     finally:
-        acquisition.new_token = made
+        source.next_token = made

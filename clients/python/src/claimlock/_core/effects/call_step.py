@@ -12,11 +12,10 @@ from ...errors import CallPending, UsageError
 from ...request import Duration
 from ...steps import NotFound
 from ..effect import NotStarted, Work
-from ..idempotency import completion_retry
-from ..transport import wire
+from ..util import durations
 from ..util.clock import monotonic
 from . import drivers, late_writes
-from .coroutines import linger, sleep, spawn
+from .coroutines import backoff, linger, sleep, spawn
 from .database import DEADLOCK_TIMEOUT, GRACE, LOCK_NOT_AVAILABLE, Database, is_transient
 from .late_writes import LateWrite
 from .spans import Span
@@ -71,7 +70,7 @@ class CallStep(Step):
             for function in (run, recover):
                 self._check_callback(function)
             if starvation_timeout is not None:
-                self._starvation_timeout = wire.seconds(starvation_timeout)
+                self._starvation_timeout = durations.seconds(starvation_timeout)
                 if not self._starvation_timeout > 0:
                     raise UsageError(f"starvation_timeout must be positive, got {starvation_timeout}")
             self._db = Database(db, is_async=self._is_async)
@@ -205,7 +204,7 @@ class CallStep(Step):
         raise self._unstorable(value, refusal) from refusal
 
     async def _send_result(self, statement: tuple[str, ...]) -> Any:
-        pauses, deadline = completion_retry.backoff(_RECORD_BACKOFF), monotonic() + _RECORD_FOR
+        pauses, deadline = backoff(_RECORD_BACKOFF), monotonic() + _RECORD_FOR
         # An executor may reconnect. Without a background retry, this is its last chance.
         has_extra_try = self._db.driver.is_executor and not self._db.driver.spare
         while True:

@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
+import random
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from typing import Any
 
 from ..util.clock import monotonic
@@ -27,6 +28,14 @@ async def sleep(seconds: float, *, is_async: bool) -> None:
         await asyncio.sleep(seconds)
     else:
         time.sleep(seconds)  # noqa: ASYNC251
+
+
+def backoff(longest: float) -> Iterator[float]:
+    """The pauses between tries, in seconds: exponential, with jitter."""
+    pause = min(0.25, longest)
+    while True:
+        yield pause * random.uniform(0.5, 1.0)
+        pause = min(2 * pause, longest)
 
 
 def spawn[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

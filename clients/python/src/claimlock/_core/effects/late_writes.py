@@ -13,8 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from .. import runtime
-from ..idempotency import completion_retry
-from .coroutines import block, sleep, spawn
+from .coroutines import backoff, block, sleep, spawn
 from .database import DEADLOCK_TIMEOUT, Database, is_transient
 
 if TYPE_CHECKING:
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
 
 # In seconds. A restart leaves a pool full of dead connections, and each try discards only one.
 _MAX_BACKOFF = 1.0
+GIVE_UP_AFTER = 600.0
 
 _log = logging.getLogger("claimlock")
 _lock = threading.RLock()
@@ -35,12 +35,14 @@ class Process:
 
     def __init__(self) -> None:
         self.runtime = runtime.current()
-        self.pid = self.runtime.pid
-        runtime.close_at_exit(self)
+        self.runtime.close_at_exit(self)
 
-    async def close(self) -> None:
+    def start_closing(self) -> None:
         for write in of_client(self):
             write.give_up("the process exited")
+
+    def finish_closing(self) -> None:
+        pass
 
 
 type Owner = Connection | Process
@@ -57,9 +59,7 @@ class LateWrite:
         self._was_reported = False
         with _lock:
             _by_reference.setdefault(reference, []).append(self)
-        client.runtime.post(
-            lambda: client.runtime.loop.call_later(completion_retry.GIVE_UP_AFTER, self.give_up, "ten minutes passed")
-        )
+        client.runtime.worker.call_later(GIVE_UP_AFTER, partial(self.give_up, "ten minutes passed"))
 
     async def send(self, db: Database) -> None:
         """Tries once. Raises only a cancellation or an interrupt."""
@@ -129,7 +129,7 @@ class LateWrite:
 
 
 async def _work(key: object, is_async: bool) -> None:
-    queue, pauses = _queues[key], completion_retry.backoff(_MAX_BACKOFF)
+    queue, pauses = _queues[key], backoff(_MAX_BACKOFF)
     while True:
         with _lock:
             while queue and queue[0].is_done:
@@ -162,12 +162,6 @@ async def send_for(reference: str, connection: Database) -> None:
 def of_client(client: Owner) -> list[LateWrite]:
     with _lock:
         return [write for writes in _by_reference.values() for write in writes if write.client is client]
-
-
-async def wait_for(client: Owner) -> None:
-    """Waits, on the core's loop, until none of a closing client's writes is being retried."""
-    while any(write.is_retried for write in of_client(client)):  # noqa: ASYNC110
-        await asyncio.sleep(0.05)
 
 
 def _after_fork_in_child() -> None:

@@ -5,9 +5,10 @@ import logging
 from dataclasses import dataclass
 from typing import Any
 
+from ..._native import step_reference
 from ...errors import CallPending, LeaseLost, UsageError
-from ..handles import ClaimCore, HandleRef, step_reference
-from ..transport import trace
+from .. import trace
+from ..handles import ClaimCore, HandleRef
 from . import late_writes
 from .call_step import CallStep
 from .database import Database
@@ -108,7 +109,7 @@ class FunctionStep(Step):
                 "give_up_ms": definition.give_up_ms,
             }
             span.reference = str(fields["id"])
-            if traceparent := dict(trace.context(None)).get("traceparent"):
+            if traceparent := trace.context().get("traceparent"):
                 fields["traceparent"] = traceparent
             if self._steps.functions.setdefault(self.name, fields) is not fields:
                 raise UsageError(f"this attempt has already run {definition.name!r}, or is still running it")

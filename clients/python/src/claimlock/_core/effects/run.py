@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from ..._values.fingerprint import to_json
 from ...errors import InFlight, UsageError
-from ..transport import wire
 from ..util import deferred
 from .step_log import RETRY_AFTER
 from .steps import encode
@@ -23,7 +23,7 @@ _log = logging.getLogger("claimlock")
 def encode_input(value: object) -> str:
     """Plain JSON, which a resumer in any language can read."""
     try:
-        text = wire.to_json(value).decode()
+        text = to_json(value).decode()
         if json.loads(text) != value:
             raise ValueError("JSON would change it, as it does a tuple or a key that is not a string")
     except (TypeError, ValueError, RecursionError) as error:

@@ -6,7 +6,7 @@ These coroutines run on the caller's thread or loop. With a blocking driver they
 import inspect
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ..._values import results
@@ -15,8 +15,7 @@ from ...request import Duration, Response
 from ..effect import confine
 from ..handles import ClaimCore, HandleRef
 from ..held_lock import LockCore
-from ..transport import wire
-from ..util import deferred
+from ..util import deferred, durations
 from .database import Database
 from .spans import Span
 from .step_log import RETRY_AFTER, Use
@@ -34,11 +33,11 @@ _DEFERS_BODY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GE
 _log = logging.getLogger("claimlock")
 
 
-def to_arguments(fields: dict[str, object], **durations: Duration | None) -> str:
+def to_arguments(fields: dict[str, object], **times: Duration | None) -> str:
     fields.setdefault("version", _SCHEMA_VERSION)
-    for name, duration in durations.items():
+    for name, duration in times.items():
         if duration is not None:
-            fields[name] = wire.milliseconds(duration)
+            fields[name] = durations.milliseconds(duration)
     return json.dumps(fields)
 
 
@@ -138,16 +137,14 @@ class Step(Use):
             raise lost
 
 
-async def fence(locks: Sequence[LockCore], tx: object, idle_timeout: Duration | None, *, is_async: bool) -> None:
-    if not locks:
+async def fence(lock: LockCore, tx: object, idle_timeout: Duration | None, *, is_async: bool) -> None:
+    if not (holders := lock.fence_fields()):
         return
-    holders = [lock.fence_fields() for lock in locks]
     db = Database(tx, is_async=is_async, needs_transaction=True)
     await db.query("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE", is_step=False)
-    for lock, holder in zip(locks, holders, strict=True):
-        # Checking the whole group before every statement would take quadratic time.
-        checked = locks if lock is locks[-1] else [lock]
-        lost = next(filter(None, (each.lease_error() for each in checked)), None)
+    for holder in holders:
+        # Checking a whole group before every statement would take quadratic time.
+        lost = lock.lease_error() if holder is holders[0] or holder is holders[-1] else None
         # A known loss is sent too, so that the transaction aborts even if the caller catches the error.
         arguments = to_arguments({**holder, "is_held": lost is None}, idle_timeout_ms=idle_timeout)
         try:

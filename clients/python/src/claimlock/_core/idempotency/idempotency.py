@@ -10,7 +10,7 @@ from ...errors import CallFailed, InFlight, LeaseLost, Mismatch, NotStored, Resp
 from ...request import Effect, Request, Response
 from ..client import Core
 from ..handles import ClaimCore, HandleRef
-from ..lease.loss import lease_lost
+from ..replies import lease_lost
 from . import credentials
 
 

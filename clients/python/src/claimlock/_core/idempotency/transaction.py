@@ -191,4 +191,6 @@ class Uncommitted:
             self._claim.__exit__(None, None, None)
         elif (claim := self._claim._claim).is_owner_process():
             # The garbage collector must not block another thread.
-            claim.connection.runtime.post(lambda: claim.abandon_in_background("its transaction was rolled back"))
+            claim.connection.runtime.worker.call_soon(
+                lambda: claim.abandon_in_background("its transaction was rolled back")
+            )

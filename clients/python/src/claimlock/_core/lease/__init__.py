@@ -1,1 +1,1 @@
-"""The leases of claims and locks."""
+"""What the application sees of the loss of a lease."""

@@ -1,12 +1,12 @@
 """Cancels an ``async with`` block when its lock is lost."""
 
 import asyncio
-import contextlib
 import sys
 from types import FrameType
 from typing import Any
 
 from ...errors import Loss
+from ..background import Cancel
 from . import generator_block
 from .loss import LossState
 
@@ -17,24 +17,19 @@ class CancelOnLoss:
     def __init__(self, state: LossState) -> None:
         self._state = state
         self._task: asyncio.Task[Any] | None = None
+        self._stop_watching: Cancel = lambda: None
         self._cancelling = 0
         self._generator: FrameType | None = None
         self._was_cancelled = self._cancels_on_resume = False
 
     def start(self) -> None:
         self._task = asyncio.current_task()
-        self._loop = asyncio.get_running_loop()
         self._cancelling = self._task.cancelling() if self._task else 0
         self._generator = generator_block.enclosing(sys._getframe(1))
         self._was_cancelled = self._cancels_on_resume = False
-        self._state.on_loss(self._on_loss)
+        self._stop_watching = self._state.on_loss(self._cancel, asyncio.get_running_loop())
 
-    def _on_loss(self, _: Loss) -> None:
-        # A closed loop has no task to cancel.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._cancel)
-
-    def _cancel(self) -> None:
+    def _cancel(self, _: Loss) -> None:
         if self._task is None:
             return
         # A generator can outlive the task that entered its block.
@@ -47,7 +42,7 @@ class CancelOnLoss:
     def stop(self, error: BaseException | None) -> bool:
         """Returns whether the lease loss was the only reason that the block was cancelled."""
         task, self._task = self._task, None
-        self._state.remove_callback(self._on_loss)
+        self._stop_watching()
         generator, self._generator = self._generator, None
         if generator is not None and self._cancels_on_resume:
             return generator_block.forget(generator) and isinstance(error, asyncio.CancelledError)

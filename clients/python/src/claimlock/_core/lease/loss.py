@@ -1,125 +1,55 @@
 """Notifies threads and tasks that a lease is lost."""
 
 import asyncio
-import contextlib
-import math
-import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
-from ...errors import LeaseLost, Loss, LossReason
+from ..._native import Grant
+from ...errors import LeaseLost, Loss
 from ...request import Duration
-from ..transport.wire import COMPLETED_BY_HOLDER, seconds
-from ..util import clock
-
-NOT_RENEWED = Loss(LossReason.NOT_RENEWED, "lease expired because no renewal succeeded")
-CLOSED = Loss(LossReason.RELEASED, "the client was closed")
+from .. import replies, runtime, waiting
+from ..background import Cancel
+from ..util.durations import FOREVER, seconds
 
 
 class LossState:
-    """Whether a lease is lost. Written on the core's loop and readable from any thread.
+    """Whether a lease is lost. Thread-safe.
 
-    Reads also check the clock, so a process that resumes from a pause sees the expiry before the loop reports it.
+    Reads also check the clock, so a process that resumes from a pause sees the expiry at once.
     """
 
-    __slots__ = ("_callbacks", "_lock", "_loss", "_until", "is_completed")
+    __slots__ = ("_grant", "is_handed_over")
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._callbacks: list[Callable[[Loss], None]] = []
-        self._loss: Loss | None = None
-        self._until = math.inf
-        self.is_completed = False
-        """Whether a renewal found the claim completed by its own holder, who then has no lease to lose."""
+    def __init__(self, grant: Grant) -> None:
+        self._grant = grant
+        self.is_handed_over = False
+        """Whether the lease has a new holder, so that its expiry here means nothing."""
 
     @property
     def loss(self) -> Loss | None:
         """The loss, or None if the lease is still valid."""
-        if self._loss is None and clock.monotonic() >= self._until:
-            return NOT_RENEWED
-        return self._loss
+        reply = self._grant.loss()
+        return None if reply is None or self.is_handed_over else replies.loss(reply)
 
-    @property
-    def is_notified(self) -> bool:
-        """Whether the callbacks have been notified."""
-        return self._loss is not None
+    def on_loss(self, notify: Callable[[Loss], object], loop: asyncio.AbstractEventLoop | None = None) -> Cancel:
+        """Calls back once, for the current or the next loss: on the caller's ``loop``, or else on the worker."""
 
-    def valid_until(self, until: float) -> None:
-        """Sets the expiry, in ``clock.monotonic`` seconds."""
-        self._until = until
+        def receive(reply: replies.Reply) -> None:
+            notify(replies.loss(reply))
 
-    def notify(self, loss: Loss) -> None:
-        if loss is COMPLETED_BY_HOLDER:
-            self.is_completed, self._until, self._loss = True, math.inf, None
-            return
-        with self._lock:
-            self._loss = loss
-            callbacks, self._callbacks = self._callbacks, []
-        for notify in callbacks:
-            notify(loss)
-
-    def clear(self) -> None:
-        """Clears the loss after a late renewal succeeded."""
-        self._loss = None
-
-    def on_loss(self, notify: Callable[[Loss], None]) -> None:
-        """Calls the callback once: at the next loss, or now if the lease is already lost."""
-        with self._lock:
-            loss = self._loss
-            if loss is None:
-                self._callbacks.append(notify)
-        if loss is not None:
-            notify(loss)
-
-    def remove_callback(self, notify: Callable[[Loss], None]) -> None:
-        with self._lock, contextlib.suppress(ValueError):
-            self._callbacks.remove(notify)
+        op = self._grant.lost()
+        return waiting.on_loop(loop, op, receive) if loop else runtime.current().worker.post(op, receive)
 
     def wait(self, timeout: Duration | None) -> bool:
-        is_lost = threading.Event()
-
-        def notify(_: Loss) -> None:
-            is_lost.set()
-
-        self.on_loss(notify)
+        op = self._grant.lost()
         try:
-            return is_lost.wait(None if timeout is None else seconds(timeout))
+            return waiting.block(op, FOREVER if timeout is None else max(seconds(timeout), 0.0)) is not None
         finally:
-            self.remove_callback(notify)
+            op.cancel()
 
     async def wait_async(self) -> Loss:
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[Loss] = loop.create_future()
-
-        def resolve(loss: Loss) -> None:
-            if not future.done():
-                future.set_result(loss)
-
-        def notify(loss: Loss) -> None:
-            # A closed loop has no waiters.
-            with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(resolve, loss)
-
-        self.on_loss(notify)
-        try:
-            return await future
-        finally:
-            self.remove_callback(notify)
-
-    async def race[T](self, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Runs the work, and cancels it at a loss. Check for a loss before reading the returned future."""
-        task, lost = asyncio.ensure_future(work), asyncio.ensure_future(self.wait_async())
-        try:
-            await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            task.cancel()
-            lost.cancel()
-        return task
+        return replies.loss(await waiting.outcome_of(self._grant.lost()))
 
     def error(self, what: str) -> LeaseLost | None:
         """The exception to raise if the lease is lost."""
         loss = self.loss
-        return None if loss is None else lease_lost(what, loss)
-
-
-def lease_lost(what: str, loss: Loss) -> LeaseLost:
-    return LeaseLost(f"{what} was lost: {loss.detail or loss.reason.value}", loss=loss)
+        return None if loss is None else replies.lease_lost(what, loss)

@@ -7,10 +7,11 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from .._native import Op
+from . import telemetry
+
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
-
-_HEADERS = ("traceparent", "tracestate")
 
 
 @functools.cache
@@ -28,15 +29,19 @@ def _has_context() -> bool:
     return current is not None and bool(current())
 
 
-def context(traceparent: str | None) -> tuple[tuple[str, str], ...]:
-    """Returns metadata for the current span, falling back to the configured ``traceparent``."""
+def context() -> dict[str, str]:
+    """The ``traceparent`` and ``tracestate`` of the current span, if there is one."""
+    carrier: dict[str, str] = {}
     if _has_context() and (propagator := _propagator()) is not None:
-        carrier: dict[str, str] = {}
         with contextlib.suppress(Exception):
             propagator.inject(carrier)
-        if "traceparent" in carrier:
-            return tuple((name, carrier[name]) for name in _HEADERS if name in carrier)
-    return (("traceparent", traceparent),) if traceparent else ()
+    return carrier
+
+
+def attach(op: Op) -> None:
+    """Makes the operation's calls join the caller's trace."""
+    if _has_context() and (carrier := context()):
+        op.set_trace(carrier, telemetry.call_tracer() is not None)
 
 
 def sampled_span() -> SpanContext | None:

@@ -1,0 +1,188 @@
+//! Reads Python's requests into messages. The server validates their values.
+
+use claimlock_client::proto::{self, claim_request::Request as Fingerprint};
+use claimlock_client::{Lock, Request};
+use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDelta, PyFloat, PyString};
+use std::borrow::Cow;
+use std::time::Duration;
+
+/// In seconds. Effectively infinite, but small enough not to overflow any clock.
+const FOREVER: f64 = 10.0 * 365.0 * 24.0 * 3600.0;
+
+/// A `str`, UTF-8 `bytes`, or `None` for the empty string.
+pub struct Text(pub String);
+
+impl FromPyObject<'_, '_> for Text {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        if value.is_none() {
+            Ok(Self(String::new()))
+        } else if value.is_instance_of::<PyBytes>() {
+            PyString::from_encoded_object(&value, None, None)?
+                .extract()
+                .map(Self)
+        } else {
+            value.extract().map(Self)
+        }
+    }
+}
+
+/// A number of seconds or a `timedelta`.
+#[derive(Clone, Copy)]
+pub struct Seconds(f64);
+
+impl FromPyObject<'_, '_> for Seconds {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        let seconds: f64 = match value.extract() {
+            Ok(seconds) => seconds,
+            Err(_) if value.is_instance_of::<PyDelta>() => {
+                value.call_method0("total_seconds")?.extract()?
+            }
+            Err(_) => value
+                .py()
+                .get_type::<PyFloat>()
+                .call1((value,))?
+                .extract()?,
+        };
+        match seconds.is_nan() {
+            true => Err(PyValueError::new_err(
+                "duration is NaN: pass seconds or a timedelta",
+            )),
+            false => Ok(Self(seconds.clamp(-FOREVER, FOREVER))),
+        }
+    }
+}
+
+impl Seconds {
+    /// A negative duration keeps its sign, so that the server rejects it.
+    pub fn to_wire(self) -> prost_types::Duration {
+        let prost_types::Duration { seconds, nanos } =
+            claimlock_client::wire(unsigned(self.0.abs()));
+        let sign = if self.0 < 0.0 { -1 } else { 1 };
+        prost_types::Duration {
+            seconds: seconds * i64::from(sign),
+            nanos: nanos * sign,
+        }
+    }
+
+    pub fn unsigned(self) -> Duration {
+        unsigned(self.0)
+    }
+}
+
+pub fn unsigned(seconds: f64) -> Duration {
+    Duration::from_secs_f64(seconds.clamp(0.0, FOREVER))
+}
+
+/// `None` waits indefinitely.
+pub fn wait(seconds: Option<Seconds>) -> Duration {
+    seconds.unwrap_or(Seconds(FOREVER)).unsigned()
+}
+
+/// Reads an attribute. A `TypeError` names it.
+macro_rules! field {
+    ($object:expr, $name:literal, $type:ty) => {{
+        let (py, value) = ($object.py(), $object.getattr(intern!($object.py(), $name))?);
+        value
+            .extract::<$type>()
+            .map_err(|error| match error.is_instance_of::<PyTypeError>(py) {
+                true => PyTypeError::new_err(format!("invalid {}: {}", $name, error.value(py))),
+                false => error,
+            })?
+    }};
+}
+
+/// Also returns whether the client generates the token. `payload` is a field's name and its value.
+pub fn claim(
+    request: &Bound<'_, PyAny>,
+    payload: Option<(&str, Cow<'_, [u8]>)>,
+) -> PyResult<(Request, bool)> {
+    let mut message = proto::ClaimRequest {
+        tenant: field!(request, "tenant", Text).0,
+        scope: field!(request, "scope", Text).0,
+        key: field!(request, "key", Text).0,
+        operation: field!(request, "operation", Text).0,
+        claim_token: field!(request, "token", Text).0,
+        holder: field!(request, "holder", Text).0,
+        lease: field!(request, "lease", Option<Seconds>).map(Seconds::to_wire),
+        retention: field!(request, "retention", Option<Seconds>).map(Seconds::to_wire),
+        request: payload.map(|(name, value)| match (name, value.into_owned().into()) {
+            ("body", bytes) => Fingerprint::Body(bytes),
+            ("fingerprint", bytes) => Fingerprint::Fingerprint(bytes),
+            (_, bytes) => Fingerprint::JsonBody(bytes),
+        }),
+        ..Default::default()
+    };
+    message.set_on_lease_over(match field!(request, "on_lease_over", String).as_str() {
+        "TAKE_OVER" => proto::LeaseOverPolicy::TakeOver,
+        "MARK_UNCERTAIN" => proto::LeaseOverPolicy::MarkUncertain,
+        _ => proto::LeaseOverPolicy::Unspecified,
+    });
+    let is_generated = message.claim_token.is_empty();
+    let claim = Request::from(message)
+        .wait(wait(field!(request, "wait", Option<Seconds>)))
+        .end_on_close(is_set(request, intern!(request.py(), "end_on_close"))?);
+    // Python filters a response's headers, because its middleware lets the application choose them.
+    Ok((claim.replay_credentials(), is_generated))
+}
+
+/// Also returns whether the client generates the token.
+pub fn lock(request: &Bound<'_, PyAny>) -> PyResult<(Lock, bool)> {
+    let (py, lease) = (request.py(), field!(request, "lease", Option<Seconds>));
+    let mut message = proto::AcquireLockRequest {
+        tenant: field!(request, "tenant", Text).0,
+        resource: field!(request, "resource", Text).0,
+        lock_token: field!(request, "token", Text).0,
+        holder: field!(request, "holder", Text).0,
+        lease: lease.map(Seconds::to_wire),
+        max_holders: field!(request, "max_holders", Option<i32>).unwrap_or_default(),
+        hold_at_least: field!(request, "hold_at_least", Option<Seconds>).map(Seconds::to_wire),
+        lock_delay: field!(request, "lock_delay", Option<Seconds>).map(Seconds::to_wire),
+        ..Default::default()
+    };
+    message.set_mode(match field!(request, "mode", String).as_str() {
+        "SHARED" => proto::LockMode::Shared,
+        _ => proto::LockMode::Exclusive,
+    });
+    let is_generated = message.lock_token.is_empty();
+    let mut lock = Lock::from(message).end_on_close(is_set(request, intern!(py, "end_on_close"))?);
+    if !is_set(request, intern!(py, "renew"))?
+        && let Some(lease) = lease.filter(|lease| lease.0 >= 0.0)
+    {
+        lock = lock.fixed_lease(lease.unsigned());
+    }
+    Ok((lock, is_generated))
+}
+
+pub fn response(response: &Bound<'_, PyAny>) -> PyResult<proto::StoredResponse> {
+    let mut headers = Vec::new();
+    for header in response.getattr("headers")?.try_iter()? {
+        let [name, value] = header?.extract::<[Bound<'_, PyAny>; 2]>()?;
+        headers.push(proto::Header {
+            name: name.extract::<Text>()?.0,
+            value: bytes(&value)?.into(),
+        });
+    }
+    Ok(proto::StoredResponse {
+        status: field!(response, "status", Option<i32>).unwrap_or_default(),
+        headers,
+        body: bytes(&response.getattr(intern!(response.py(), "body"))?)?.into(),
+    })
+}
+
+fn bytes(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
+    Ok(value
+        .extract::<Option<Cow<'_, [u8]>>>()?
+        .unwrap_or_default()
+        .into_owned())
+}
+
+fn is_set(request: &Bound<'_, PyAny>, name: &Bound<'_, PyString>) -> PyResult<bool> {
+    request.getattr(name)?.is_truthy()
+}
