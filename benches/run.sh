@@ -8,24 +8,23 @@ index='
 checkout        | python checkout/run.py                | postgresql ip   | a checkout, against hand-written code, DBOS, Restate and Temporal
 compare         | compare/run.sh                        | curl            | middleware, claims and locks, against Powertools, etcd and Redis code
 compression     | python3 compression/run.py BIN        | python       | Redis memory with compressed responses
-console         | python uncertain/console.py           |                 | the first page of the console on a large store
 distant         | python3 distant/run.py ARGS BIN BASE? | python          | batching with a distant Redis; takes its delay in ms
 election        | lab election                          | go etcd         | leader handover against etcd, observers and lock groups
+features        | features features/run.py              | python          | every feature through every interface, at two sizes
 gateway         | gateway/run.sh                        |                 | the gateway, against nginx
 gateway-restart | with_server python3 gateway/restart.py BIN | python node | keys that restarts of an upstream leave uncertain
 hostile         | hostile/run.sh                        | python          | latency during reset floods and half-open connections
-http            | http/run.sh BIN BASE?                 |                 | JSON claims, against gRPC
 idle            | idle/run.sh BIN                       |                 | Redis commands of an idle instance
 instructions    | compare/instructions.sh BIN BASE      | valgrind        | instructions in Redis and the server per operation, against BASELINE_BIN
 ledger          | ledger/run.sh                         | postgresql      | the cost of the ledger
 once            | python once/run.py                    | postgresql      | the latency of a step and of a resumable function
 overload        | overload/run.sh                       | go              | goodput, recovery and lost leases under overload
+python-cpu      | python_cpu compare/python/run.py      | python          | application CPU in Python, against 0.7.0, redis-py and Powertools
 quorum          | lab quorum                            | build go etcd   | quorum locks, against three-node etcd
 quotas          | quotas/run.sh                         |                 | latency while another tenant exceeds its rate limit
 replication     | lab replication                       | go              | the cost of replica acknowledgements and of Cluster
 functions       | python once/functions.py              | postgresql      | the cost of long resumable functions, and the speed of a resumer
-tables          | python once/tables.py                 | postgresql      | queries on large tables of steps
-uncertain       | uncertain/run.sh BIN BASE             |                 | listing and resolving uncertain claims, against BASELINE_BIN'
+tables          | python once/tables.py                 | postgresql      | queries on large tables of steps'
 
 fail() { echo "error: $*" >&2 && exit 2; }
 executable() { realpath "$(command -v "$1")" 2>/dev/null || fail "not an executable: $1"; }
@@ -46,7 +45,23 @@ with_server() {
     # shellcheck source=benches/servers.sh
     source benches/servers.sh
     start_claimlock "$binary"
-    "$@"
+    SERVER_DIR=$dir SERVER_PID=${pid[server]} "$@"
+}
+
+features() {
+    interpreter=$(benches/python-env.sh current "$PYTHON_CLIENT")
+    if [[ -z ${PREBUILT:-} ]]; then
+        make --silent typescript-client go-client java-lint >&2
+        cargo build --release --locked --target-dir target --package claimlock --package claimlock-conformance
+    fi
+    RUST_PROGRAMS=${PREBUILT:-target/release} with_server "$interpreter" "$@"
+}
+
+python_cpu() {
+    interpreter=$(benches/python-env.sh current "$PYTHON_CLIENT")
+    make --silent target/released/8f129467/source >&2
+    released=$(benches/python-env.sh baseline target/released/8f129467/source/clients/python)
+    BASELINE_PYTHON=$released with_server "$interpreter" "$@"
 }
 
 if [[ ${1:--h} == -h || $1 == --help ]]; then
@@ -60,6 +75,8 @@ IFS='|' read -r _ template needs _ < <(awk -v name="$1" '$1 == name' <<<"$index"
 [[ $template == *ARGS* ]] || template+=' ARGS'
 binary=${CLAIMLOCK_BIN:+$(executable "$CLAIMLOCK_BIN")}
 baseline=${BASELINE_BIN:+$(executable "$BASELINE_BIN")}
+PYTHON_CLIENT=$(realpath -e "${PYTHON_CLIENT:-$(dirname "$0")/../clients/python}")
+export PYTHON_CLIENT
 
 cd "$(dirname "$0")/.."
 export TOOLS_DIR=${TOOLS_DIR:-$HOME/.local/share/claimlock-tools}

@@ -66,7 +66,7 @@ if compares unary traces locks one-caller contended; then build --manifest-path 
 rivals=$PWD/target/release/rivals
 
 # The middleware benchmarks add a variant if these are set.
-unset BASELINE_SOURCE BASELINE_ENDPOINT
+unset BASELINE_SOURCE BASELINE_ENDPOINT BASELINE_PYTHON
 checkouts=("$PWD")
 if [ -n "$baseline" ]; then
   export BASELINE_SOURCE=$PWD/target/released/$baseline/source
@@ -125,9 +125,12 @@ if does express pipeline && has node && [[ -n $baseline && ! -e $BASELINE_SOURCE
   (cd "$BASELINE_SOURCE/clients/typescript" && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build) >&2
   touch "$BASELINE_SOURCE/typescript-built"
 fi
-if does fastapi && [ ! -d target/powertools ]; then
-  clients/python/.venv/bin/python -m pip install --quiet --target target/powertools -r benches/compare/python/requirements.txt >&2 ||
-    missing powertools 'pip could not install it'
+if does fastapi; then
+  python=$(benches/python-env.sh current "${PYTHON_CLIENT:-clients/python}")
+  if [ -n "$baseline" ]; then
+    BASELINE_PYTHON=$(benches/python-env.sh baseline "$BASELINE_SOURCE/clients/python")
+    export BASELINE_PYTHON
+  fi
 fi
 for checkout in "${checkouts[@]}"; do
   if does go; then
@@ -266,7 +269,7 @@ middleware() { # name, command: the latency and application CPU that each varian
 }
 round_of_middleware() {
   if does express && has node; then middleware express node benches/compare/node/middleware.js; fi
-  if does fastapi; then middleware fastapi clients/python/.venv/bin/python benches/compare/python/middleware.py; fi
+  if does fastapi; then middleware fastapi "$python" benches/compare/python/run.py --middleware; fi
   if does go && has go; then middleware go target/go/middleware; fi
   if does spring && has java; then middleware spring benches/compare/java/middleware.sh; fi
 }
