@@ -78,5 +78,5 @@ clean: ## Remove the build output.
 
 include mk/gate.mk mk/clients.mk mk/docs.mk mk/lint.mk mk/test-full.mk mk/compat.mk mk/bench.mk mk/release.mk
 
-# Only the targets under target/ are files.
+# Only the Python extension and the targets under target/ are files.
 .PHONY: $(shell sed -nE 's/^([a-z0-9 -]+):( .*)?$$/\1/p' $(MAKEFILE_LIST))

@@ -2,16 +2,26 @@
 
 clients: $(call with,node,typescript-client) $(call with,python,python-client) ## Set up the TypeScript and Python clients.
 
-all-clients: clients $(call with,java,java-lint) $(call with,go,go-client) ## Also build the conformance programs of the Go and Java clients.
+# The Python extension comes last, because it waits for any other Cargo build.
+all-clients: $(call with,java,java-lint) $(call with,go,go-client) clients ## Also build the conformance programs of the Go and Java clients.
 
 typescript-client:
 	@$(needs) node
 	@scripts/typescript-needs.sh
 	cd clients/typescript && npm run --silent build
 
-python-client:
-	@$(needs) python
+python-extension := clients/python/src/claimlock/_native.abi3.so
+python-client: python-environment $(python-extension)
+
+python-environment:
+	@$(needs) build python
 	@scripts/python-needs.sh
+
+# Unoptimised. Listing the sources keeps a current build from waiting for Cargo's lock.
+$(python-extension): Cargo.toml Cargo.lock $(shell find clients/python/Cargo.toml clients/python/native clients/rust -type f ! -name '*.md')
+	@$(needs) build
+	cargo rustc --locked --package claimlock-python $(if $(is-macos),-- -Clink-arg=-undefined -Clink-arg=dynamic_lookup)
+	install target/debug/lib_native.$(if $(is-macos),dylib,so) $@
 
 go-client:
 	@$(needs) go

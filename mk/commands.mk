@@ -4,6 +4,7 @@
 PARTS ?=
 
 commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=12 --exclude '*' --dirty 2>/dev/null),unknown)
+is-macos = $(filter Darwin,$(shell uname))
 needs := scripts/install-needs.sh
 workspace := --locked --workspace --all-features
 nextest := scripts/nextest.sh

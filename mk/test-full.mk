@@ -49,11 +49,11 @@ test-examples: full-binaries clients ## Run the examples and check their results
 
 test-install: test-install-clients test-install-rust ## Install every package in dist/ outside the checkout and make a first claim.
 
-test-install-clients: test-needs dist ## The archive, the chart, and the Debian, npm, Python, Go and Maven packages.
+test-install-clients: test-needs python-client dist ## The archive, the chart, and the Debian, npm, Python, Go and Maven packages.
 	@$(needs) go fakeroot
 	CI=true $(pytest) tests/system/install --ignore tests/system/install/test_rust.py -k '$(TEST)'
 
-test-install-rust: dist ## The client's crate, and the server from git.
+test-install-rust: python-client dist ## The client's crate, and the server from git.
 	@$(needs) redis-server
 	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/system/install/test_rust.py -k '$(TEST)'
 

@@ -9,7 +9,7 @@ scripts/typescript-needs.sh
 (cd clients/typescript && npm run --silent build)
 scripts/examples-needs.sh
 
-scripts/python-needs.sh
+make --no-print-directory python-client
 python=$PWD/clients/python/.venv/bin/python
 installed=clients/python/.venv/.installed-examples
 if [[ ! -e $installed || examples/requirements.txt -nt $installed ]]; then

@@ -69,7 +69,9 @@ cp -r deploy/debian "$work"
 sed -i "s|^  repository: claimlock$|  repository: $image|" "$source/deploy/helm/claimlock/values.yaml"
 helm package "$source/deploy/helm/claimlock" --destination "$out"
 (cd "$source/clients/typescript" && npm ci --ignore-scripts --no-audit --no-fund && npm pack --loglevel warn --pack-destination "$out")
-clients/python/.venv/bin/python -m build --outdir "$out" "$source/clients/python"
+# This builds the wheel from the sdist. Its files have a fixed date, so Cargo would take any earlier build for a current one.
+CARGO_TARGET_DIR=$work/target MATURIN_PEP517_ARGS='--compatibility pypi' \
+    clients/python/.venv/bin/python -m build --outdir "$out" "$source/clients/python"
 
 # The npm package and the wheel that hold the binary.
 server=$source/deploy/test-server

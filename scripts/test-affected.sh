@@ -28,6 +28,8 @@ select_tests() { # path
     case $1 in
         *.md) filters+=("$(it docs)") ;;
         src/store/lock_store.rs | src/coordinator/locks.rs | src/coordinator/queue.rs) filters+=("$behaviour_on_redis" "$(it faults::quorum)") ;;
+        clients/python/native/*) before+=(fmt clippy) ;;
+        clients/rust/*) toolchains+=(python) ;;
         *.sh | *.lua | *.sql) before+=(script-lint) ;;
     esac
     # The checkout tests of every client are written in Python.

@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[1]
 VERSION = r"\d+\.\d+\.\d+"
 # The text that precedes a version, and the files that must contain it.
 PLACES = {
-    r'^name = "claimlock(?:-c(?:lient|onformance|ommon|tl)|-domain|-gateway)?"\nversion = "': "Cargo.lock",
+    r'^name = "claimlock(?:-c(?:lient|onformance|ommon|tl)|-domain|-gateway|-python)?"\nversion = "': "Cargo.lock",
     r'"@claimlock/client",\s+"version": "': "package.json clients/typescript/package*.json examples/package-lock.json",
     r'"claimlock-server",\s+"version": "': "deploy/test-server/package.json",
     r'"claimlock-server"\nversion = "': "deploy/test-server/pyproject.toml",

@@ -11,9 +11,12 @@ jobs:
     with: {arguments: "test-ci test-install IMAGE=ghcr.io/${{ github.repository }}"}
   images:
     uses: ./.github/workflows/images.yml
+  wheels:
+    needs: dist
+    uses: ./.github/workflows/wheels.yml
   # The registries trust this file's name and the environment. PyPI does not accept a reusable workflow.
   publish:
-    needs: [dist, images]
+    needs: [dist, images, wheels]
     runs-on: ubuntu-24.04
     environment: release
     permissions: {contents: write, packages: write, id-token: write}
@@ -25,6 +28,9 @@ jobs:
         with: {node-version: 26, package-manager-cache: false}
       - uses: actions/download-artifact@v7
         with: {name: dist, path: dist}
+      - uses: actions/download-artifact@v7
+        with: {pattern: wheel-*, path: dist, merge-multiple: true}
+      - run: cd dist && sha256sum claimlock-*.whl | sort --unique --key 2 --output SHA256SUMS - SHA256SUMS
       - uses: actions/download-artifact@v7
         with: {pattern: images-*, path: target}
       - run: for file in target/images-*/images.tar; do docker load --input "$file"; done

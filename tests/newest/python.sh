@@ -12,7 +12,10 @@ ln -s "$root"/{README.md,docs,scripts,src,tests} "$copy"
 cd "$copy/clients/python"
 
 "${PYTHON:-python3}" -m venv .venv
-.venv/bin/pip install --quiet --no-compile '.[celery,drf,fastapi,flask]' \
+# The copy has the extension that `make python-client` built.
+echo "$PWD/src" >"$(echo .venv/lib/*/site-packages)/claimlock.pth"
+.venv/bin/pip install --quiet --no-compile --only-deps "$root/clients/python[celery,drf,fastapi,flask,grpc]"
+.venv/bin/pip install --quiet --no-compile \
     alembic asyncpg flask-cors gunicorn httpx 'psycopg[binary,pool]' psycopg2-binary pytest redis requests 'sqlalchemy[asyncio]' stripe tenacity
 .venv/bin/pip freeze | grep -iE '^(celery|django|fastapi|flask|psycopg|sqlalchemy|starlette)'
 .venv/bin/pytest --quiet -m 'not stress' tests/test_{asgi,celery,django*,fastapi,flask,resumable,step_*,timeouts,values,web_docs,wsgi}.py "$@"

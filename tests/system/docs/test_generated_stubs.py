@@ -30,6 +30,7 @@ def shell(server: Service, tmp_path: Path) -> Callable[[str], str]:
     python = Path(sys.base_prefix, "bin") if INSTALL else Path(sys.executable).parent
     environment = os.environ | {"PATH": f"{python}:{os.environ['PATH']}", "CLAIMLOCK_ENDPOINT": server.endpoint}
     environment["CGO_ENABLED"] = "0"  # Reuses the other tests' build of gRPC.
+    environment["MATURIN_PEP517_ARGS"] = "--profile dev"
 
     def execute(script: str) -> str:
         # The pages do not show an installer's progress. It goes to standard error, which a failure prints.

@@ -13,6 +13,7 @@ HERE = Path(__file__).parent
 LICENSE = (ROOT / "LICENSE").read_text()
 DIST = ROOT / "dist"
 VERSION = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
+(WHEEL,) = DIST.glob(f"claimlock-{VERSION}-cp315-abi3-manylinux_*.whl")
 
 
 def run(directory: Path, command: str | Path, *arguments: str | Path, **environment: str) -> str:

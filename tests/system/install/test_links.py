@@ -6,7 +6,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from packages import DIST, VERSION
+from packages import DIST, VERSION, WHEEL
 
 CODE = re.compile(r"```.*?```|`[^`]*`", re.DOTALL)
 LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\b(?:href|src)=")([^\s)"]+)', re.MULTILINE)
@@ -26,7 +26,7 @@ def read(package: Path, member: str) -> str:
 @pytest.mark.parametrize(
     ("package", "member", "directory"),
     [
-        ("claimlock-{}-py3-none-any.whl", "claimlock-{}.dist-info/METADATA", "clients/python"),
+        (WHEEL.name, "claimlock-{}.dist-info/METADATA", "clients/python"),
         ("claimlock-{}.tar.gz", "claimlock-{}/PKG-INFO", "clients/python"),
         ("claimlock-client-{}.tgz", "package/README.md", "clients/typescript"),
         ("claimlock-client-{}.crate", "claimlock-client-{}/README.md", "clients/rust"),

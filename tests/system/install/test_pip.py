@@ -5,9 +5,10 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
 import pytest
-from packages import DIST, LICENSE, VERSION, assert_first_claim, run
+from packages import DIST, LICENSE, VERSION, WHEEL, assert_first_claim, run
+from support import attempt
 
-WHEEL = DIST / f"claimlock-{VERSION}-py3-none-any.whl"
+SDIST = DIST / f"claimlock-{VERSION}.tar.gz"
 PYTHON = "venv/bin/python"
 INSTALL = f"{PYTHON} -m pip install --no-compile"
 
@@ -23,17 +24,52 @@ def client_in(location: Path) -> Distribution:
     return client
 
 
+@pytest.fixture(scope="module")
+def debug_build(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    # A new directory, because the sdist's fixed timestamps would let Cargo reuse the build of an earlier run.
+    return {"CARGO_TARGET_DIR": str(tmp_path_factory.mktemp("target")), "MATURIN_PEP517_ARGS": "--profile dev"}
+
+
 @pytest.mark.parametrize("source", ["wheel", "sdist", "git"])
-def test_the_package_is_complete_and_makes_a_first_claim(source: str, project: Path, repository: Path) -> None:
-    git = f"git+{repository.as_uri()}#subdirectory=clients/python"
-    run(project, INSTALL, {"wheel": WHEEL, "sdist": DIST / f"claimlock-{VERSION}.tar.gz", "git": git}[source])
+def test_the_package_is_complete_and_makes_a_first_claim(
+    source: str, project: Path, repository: Path, debug_build: dict[str, str]
+) -> None:
+    if source == "wheel":
+        run(project, INSTALL, WHEEL, PATH=str(project / "venv/bin"))
+    else:
+        git = f"git+{repository.as_uri()}#subdirectory=clients/python"
+        on_terminal = ["-c", "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]) != 0)"]
+        shown = run(
+            project, PYTHON, *on_terminal, *INSTALL.split(), {"sdist": SDIST, "git": git}[source], **debug_build
+        )
+        assert re.search(r"compiling crate \d+, claimlock-python", shown)
 
     client = client_in(next(project.glob("venv/lib/*/site-packages")))
     assert client.read_text("licenses/LICENSE") == LICENSE
     installed = {str(path) for path in client.files or [] if ".dist-info/" not in str(path)}
-    assert installed == set(run(repository / "clients/python/src", "git ls-files").split())
+    assert installed == {*run(repository / "clients/python/src", "git ls-files").split(), "claimlock/_native.abi3.so"}
     run(project, f"{PYTHON} -W error -c", "from claimlock import aio, asgi, testing, wsgi")
     assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
+
+
+@pytest.mark.parametrize(
+    ("cargo", "reason"), [("exit 1", "no working cargo is on PATH"), ("echo cargo 1.99.0", "cargo is 1.99.0")]
+)
+def test_a_source_build_names_the_missing_tools(cargo: str, reason: str, project: Path) -> None:
+    (project / "cargo").write_text(f"#!/bin/sh\n{cargo}\n")
+    (project / "cargo").chmod(0o755)
+    result = attempt("env", "-u", "CC", f"PATH={project}", *INSTALL.split(), SDIST, cwd=project)
+    assert result.returncode != 0
+    assert reason in result.stderr
+    assert "a C compiler" in result.stderr
+
+
+def test_only_the_stubs_need_the_grpc_extra(project: Path) -> None:
+    stubs = "import claimlock.v1.coordination_pb2_grpc"
+    run(project, INSTALL, WHEEL)
+    assert "claimlock[grpc]" in attempt(PYTHON, "-c", stubs, cwd=project).stderr
+    run(project, INSTALL, f"{WHEEL}[grpc]")
+    run(project, f"{PYTHON} -W error -c", stubs)
 
 
 def test_it_works_with_the_otlp_exporter(project: Path, repository: Path) -> None:

@@ -18,6 +18,8 @@ def shell(command, directory):
     ("path", "selected", "left_out"),
     [
         ("clients/python/src/a b.py", "python-lint selected-tests TOOLCHAINS=python", "clippy"),
+        ("clients/python/native/lib.rs", "clippy python-client", "test-ci"),
+        ("clients/rust/src/lib.rs", "TOOLCHAINS=python rust", "test-ci"),
         ("lua/quorum_commit.lua", "test(quorum)", "ledger"),
         ("src/ledger.rs", "test(ledger)", "quorum"),
         ("tests/it/cli/doctor.rs", "^(cli)::", "server"),
