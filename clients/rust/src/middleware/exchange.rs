@@ -233,7 +233,7 @@ async fn join(
     outer: &Claimed,
     inner: &crate::Request,
 ) -> Result<(), Problem> {
-    let (held, inner) = (outer.request(), &inner.message);
+    let (held, inner) = (outer.message(), &inner.message);
     if (&held.scope, &held.key) != (&inner.scope, &inner.key) {
         // The outer layer replays first, so it could send one user's response to another.
         return Err(MISCONFIGURED.caused_by("nested idempotency layers must use the same scope"));
