@@ -77,6 +77,7 @@ def test_dropped_lock_keeps_no_state_and_expires_quietly(claimlock_service, clie
     signal = call(client.try_lock(f"{name}-short", lease=1, renew=False)).lost
     gc.collect()
     assert call(signal.wait())
+    del signal
     eventually(lambda: not client._core.connection().held)
     assert is_held(claimlock_service, name)
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
@@ -177,7 +178,7 @@ def test_group(claimlock_client, db, name, size, renew):
             claimlock_client.lock_all(names, wait=0, lease=60, renew=renew)
     # This needs the rollback above to have freed every lock, as the last line needs the release.
     with claimlock_client.lock_all(map(LockRequest, names), wait=0, lease=60, renew=renew) as group, db.transaction():
-        assert all(lock.is_fixed != renew for lock in group._group.locks)
+        assert group._lock.is_fixed != renew
         group.renew()
         group.fence(db)
     rows = db.execute("SELECT resource, token FROM claimlock_fences WHERE resource = ANY(%s)", [names])

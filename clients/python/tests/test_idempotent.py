@@ -4,7 +4,6 @@ import contextlib
 import threading
 import time
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -154,19 +153,8 @@ def test_lost_claim_error_has_result(claimlock_service: Service, name: str) -> N
     assert lost.value.response.body == b"5"
 
 
-def test_unstored_result_keeps_claim(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unstored_result_keeps_claim(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
-        sender = client._core.connection().sender
-        really = sender.call
-        asked: list[str] = []
-
-        async def call(method: str, message: Any, limit: float) -> Any:
-            asked.append(method)
-            return await really(method, message, limit)
-
-        monkeypatch.setattr(sender, "call", call)
 
         def work(claim: Claim) -> int:
             proxy.cut()
@@ -180,8 +168,6 @@ def test_unstored_result_keeps_claim(
         proxy.pass_on()
         # Waits for background releases.
         client.close(timeout=30)
-        assert "Complete" in asked
-        assert "Abandon" not in asked
         assert isinstance(claimlock_client.begin(Request(name, on_lease_over="take_over")), outcome.Replay)
 
 

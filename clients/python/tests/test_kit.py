@@ -283,15 +283,21 @@ def test_server_ends_with_a_killed_parent() -> None:
 
 @pytest.mark.parametrize("year", [2001, 2101])
 @pytest.mark.parametrize(("package", "freeze"), [("freezegun", "freeze_time"), ("time_machine", "travel")])
-def test_frozen_clock(claimlock_proxy: Proxy, name: str, package: str, freeze: str, year: int) -> None:
+def test_frozen_clock(name: str, package: str, freeze: str, year: int) -> None:
     frozen = getattr(pytest.importorskip(package), freeze)(datetime.datetime(year, 1, 1), tick=False)
-    with Claimlock(claimlock_proxy.endpoint) as client, client.lock(name, lease=60) as lock, frozen:
+    with (
+        start_claimlock() as service,
+        Proxy(service.grpc_addr) as claimlock_proxy,
+        Claimlock(claimlock_proxy.endpoint) as client,
+        client.lock(name, lease=60) as lock,
+        frozen,
+    ):
         first, retry = (
             client.idempotent(Request(name, on_lease_over="take_over"), lambda _: datetime.datetime.now())
             for _ in range(2)
         )
         assert (retry.value, retry.replayed) == (first.value, True)
-        on_the_stream(client)
+        on_the_stream(service)
         claimlock_proxy.hold()
         with hurried(client), pytest.raises(CallFailed):
             client.begin(Request(name, on_lease_over="take_over"))

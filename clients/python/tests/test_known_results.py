@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from claimlock import AsyncClaimlock, CallFailed, Claim, Claimlock, Request, Response, outcome
-from claimlock._core.idempotency import completion_retry
 from claimlock.http.client_adapter import complete_later
 from claimlock.testing import Proxy, Service
 
@@ -146,7 +145,7 @@ def test_explicit_abandon_wins(claimlock_proxy: Proxy, claimlock_client: Claimlo
 
 @pytest.mark.parametrize("goes_on", [False, True])
 def test_close_stores_pending_result(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
+    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, goes_on: bool
 ) -> None:
     client = Claimlock(claimlock_proxy.endpoint)
     claim = claimed(client.begin(Request(name, on_lease_over="take_over")))
@@ -155,8 +154,7 @@ def test_close_stores_pending_result(
         with pytest.raises(CallFailed):
             claim.complete(Response(201, (), b"receipt"))
         if goes_on:
-            # Retry in the background, as the middleware does. The client closes long before the next attempt.
-            monkeypatch.setattr(completion_retry, "_INITIAL_BACKOFF", 60.0)
+            # Retry in the background, as the middleware does.
             complete_later(claim, Response(201, (), b"receipt"), None)
             time.sleep(0.8)
     threading.Timer(3, claimlock_proxy.pass_on).start()
@@ -174,7 +172,7 @@ def test_exit_keeps_pending_result(claimlock_service: Service, claimlock_client:
         client = Claimlock(proxy.endpoint)
         claim = client.begin(Request(name, on_lease_over="take_over")).claim
         proxy.black_hole()
-        client._core.connection().timeout = 2
+        client._core.connection().native.set_call_timeout(2)
         try:
             claim.complete(Response(201, (), b"receipt"))
         except CallFailed:

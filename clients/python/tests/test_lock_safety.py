@@ -6,20 +6,24 @@ from . import django_setup  # noqa: F401
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
+import grpc
 import pytest
 from django.db import transaction
 from django.test import TestCase
 
 from claimlock import CallFailed, Claimlock, LeaseLost, LockHeld, LockRequest, UsageError, idempotent, locked
-from claimlock._core.connection import Connection
 from claimlock.celery import locked_task
-from claimlock.testing import Proxy, Service
+from claimlock.testing import Proxy, Service, start_claimlock
+from claimlock.v1 import coordination_pb2 as pb
+from claimlock.v1 import coordination_pb2_grpc
 
 from .conftest import eventually, hurried
 from .operator_ import force_release, is_held
+from .test_leases import on_the_stream
 
 type Acquire = Callable[[Claimlock, str], Any]
 
@@ -54,18 +58,22 @@ def test_dropped_lock_expires(claimlock_client: Claimlock, name: str, acquire: A
         (lambda client, name: locked_task(name, client=client)(lambda: 1)(), None, 5),
     ],
 )
-def test_lock_delay(
-    claimlock_client: Claimlock, name: str, monkeypatch: Any, acquire: Acquire, own: int | None, default: int | None
-) -> None:
-    sent, call = {}, Connection.call
+def test_lock_delay(name: str, acquire: Acquire, own: int | None, default: int | None) -> None:
+    sent = {}
 
-    def record(self: Connection, method: str, message: Any, **options: Any) -> Any:
-        sent[method] = {field.name: getattr(value, "seconds", None) for field, value in message.ListFields()}
-        return call(self, method, message, **options)
+    class Refusing(coordination_pb2_grpc.CoordinationServiceServicer):
+        def AcquireLock(self, request: pb.AcquireLockRequest, context: Any) -> None:
+            sent.update({field.name: getattr(value, "seconds", None) for field, value in request.ListFields()})
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "recorded")
 
-    monkeypatch.setattr(Connection, "call", record)
-    acquire(claimlock_client, name)
-    assert (sent["AcquireLock"].get("lock_delay"), sent["AcquireLock"].get("default_lock_delay")) == (own, default)
+    server = grpc.server(ThreadPoolExecutor(1))
+    coordination_pb2_grpc.add_CoordinationServiceServicer_to_server(Refusing(), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    with Claimlock(f"http://127.0.0.1:{port}") as client, pytest.raises(CallFailed, match="recorded"):
+        acquire(client, name)
+    server.stop(0)
+    assert (sent.get("lock_delay"), sent.get("default_lock_delay")) == (own, default)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +92,7 @@ def test_lock_delay(
 def test_block_in_atomic(claimlock_client: Claimlock, name: str, acquire: Acquire, acquires_first: bool) -> None:
     with transaction.atomic(), pytest.raises(UsageError, match="before the commit"):
         acquire(claimlock_client, name)
-    assert (claimlock_client._core._connection is not None) == acquires_first
+    assert bool(claimlock_client._core._connections) == acquires_first
     with claimlock_client.lock(name, wait=0), transaction.atomic():
         assert claimlock_client.try_lock(f"{name}-throttle", lease=60, renew=False)
 
@@ -176,7 +184,10 @@ def test_reconnects_after_a_short_renewal(claimlock_proxy: Proxy, name: str, ren
             return False
 
     with Claimlock(claimlock_proxy.endpoint) as client:
-        lock = client.lock(name, lease=1.4, renew=renew)
+        client.leader(name)
+        # A lock's own renewals have the call timeout of its acquisition.
+        with hurried(client, 1):
+            lock = client.lock(name, lease=1.4, renew=renew)
         claimlock_proxy.strand()
         stranded = time.monotonic()
         with hurried(client, 0.5):
@@ -188,13 +199,14 @@ def test_reconnects_after_a_short_renewal(claimlock_proxy: Proxy, name: str, ren
             assert not later.lost.wait(3)
 
 
-def test_close_ends_a_lease_on_disconnect(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
-    lock = claimlock_client.lock(name, lease=60, end_on_close=True, lock_delay=0)
-    keep_alive = claimlock_client._core.connection().keep_alive
-    eventually(lambda: keep_alive._state.name == "ACTIVE")
-    claimlock_client.close()
-    assert lock.lost.is_set()
-    eventually(lambda: not is_held(claimlock_service, name))
+def test_close_ends_a_lease_on_disconnect(name: str) -> None:
+    with start_claimlock() as service:
+        client = Claimlock(service.endpoint)
+        lock = client.lock(name, lease=60, end_on_close=True, lock_delay=0)
+        on_the_stream(service)
+        client.close()
+        assert lock.lost.is_set()
+        eventually(lambda: not is_held(service, name))
 
 
 def test_holder_cannot_forge_a_log_line(claimlock_client: Claimlock, name: str) -> None:

@@ -1,6 +1,5 @@
 """Private state whose change the client would not notice. docs/reference/client-contract.md lists every use."""
 
-import importlib
 import io
 from contextlib import AsyncExitStack
 from typing import Any
@@ -12,28 +11,7 @@ from django.test import RequestFactory
 from fastapi import FastAPI, Request
 from fastapi.testclient import TestClient
 
-from claimlock.testing import Service
-
 from . import django_setup  # noqa: F401
-
-
-def test_grpc_fork_state() -> None:
-    cygrpc = importlib.import_module("grpc._cython.cygrpc")
-    assert callable(cygrpc.is_fork_support_enabled)
-    assert callable(cygrpc.block_if_fork_in_progress)
-    assert cygrpc._fork_state.fork_in_progress is False
-    assert cygrpc.g_gevent_activated is False
-
-
-def test_grpc_channel_and_call(claimlock_service: Service) -> None:
-    # Imported after claimlock, which enables its fork support.
-    grpc = importlib.import_module("grpc")
-    with grpc.insecure_channel(claimlock_service.endpoint.removeprefix("http://")) as channel:
-        call = channel.stream_stream("/grpc.health.v1.Health/Check")(iter([b""]), timeout=10)
-        assert len(list(call)) == 1
-        assert channel._channel.check_connectivity_state(False) == grpc.ChannelConnectivity.READY.value[0]
-        assert call._state.condition.acquire(timeout=10)
-        call._state.condition.release()
 
 
 def test_django_body() -> None:

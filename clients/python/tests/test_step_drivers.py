@@ -506,7 +506,7 @@ def test_refusals(claimlock_client, db, name):
         for call in calls:
             with pytest.raises(UsageError, match="claimlock schema"), db.transaction():
                 call(db)
-        claim._claim._identity, lock._lock._tenant = b"", ""
+        claim._claim._identity, lock._lock.members = b"", [(name, "", 1, "", False, None)]
         for call in calls:
             with pytest.raises(UsageError, match=r"the server sent no (identity|tenant)"), db.transaction():
                 call(db)

@@ -375,7 +375,7 @@ async def test_engine_without_a_time_limit_stays_on_the_callers_thread(shop, pos
 async def test_unfinished_withdrawal(shop, claimlock_service, postgres, db, after, kind, ending, caplog, monkeypatch):
     """Another transaction locks the table, so each try fails."""
     if ending == "expiry":
-        monkeypatch.setattr("claimlock._core.idempotency.completion_retry.GIVE_UP_AFTER", 0.1)
+        monkeypatch.setattr("claimlock._core.effects.late_writes.GIVE_UP_AFTER", 0.1)
 
     async def lock_and_cut(query):
         db.execute("BEGIN; LOCK TABLE claimlock_effects IN EXCLUSIVE MODE")

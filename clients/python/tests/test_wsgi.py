@@ -60,7 +60,7 @@ def test_conflicting_inner_scope(protect: Any, caplog: pytest.LogCaptureFixture)
 def test_inner_fail_closed_applies(protect: Any, claimlock_proxy: Proxy) -> None:
     def cut(environ: Any, start_response: Any) -> Any:
         claimlock_proxy.cut()
-        client._core.connection().timeout = 0.2
+        client._core.connection().native.set_call_timeout(0.2)
         return report(environ, start_response)
 
     with Claimlock(claimlock_proxy.endpoint) as client:

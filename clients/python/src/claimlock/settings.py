@@ -21,7 +21,7 @@ _UNSET_TENANT = _UnsetTenant()
 
 @dataclass(frozen=True)
 class Settings:
-    """Connection settings. Files are read when the client is created, and TLS files again for each new connection."""
+    """Connection settings. Files are read when the client is created, and reloaded when they change."""
 
     endpoint: str = "http://127.0.0.1:7420"
     """``http://host:port``, or ``https://`` for TLS. Separate several URLs with commas. ``CLAIMLOCK_ENDPOINT``."""
@@ -44,7 +44,7 @@ class Settings:
     traceparent: str | None = None
     """The W3C ``traceparent`` to send if there is no current OpenTelemetry span."""
     pipeline: bool = False
-    """Multiplexes calls over Pipeline streams, for hundreds of concurrent calls. Calls then have no spans."""
+    """Multiplexes calls over Pipeline streams, which saves CPU if many are concurrent."""
     load_shedding: bool = True
     """Limits new claims and locks, and their retries, while the server is overloaded."""
     insecure: bool = False
