@@ -11,7 +11,8 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
@@ -47,6 +48,7 @@ pub struct Engine {
     stall_limit: Duration,
     telemetry: Arc<Mailbox>,
     running: Mutex<Option<Running>>,
+    closed_by: OnceLock<ThreadId>,
 }
 
 #[derive(Clone)]
@@ -67,6 +69,21 @@ pub fn closed() -> Loss {
         reason: LossReason::Released,
         detail: "the client was closed".to_owned(),
     }
+}
+
+/// A thread that `spawn` starts inherits the mask. Its writes to a broken connection then cannot
+/// kill a program that has restored the signal's default action.
+fn with_sigpipe_blocked<T>(spawn: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
+    if cfg!(windows) {
+        return spawn();
+    }
+    Python::attach(|py| {
+        let signal = py.import("signal")?;
+        let mask = |how, set| signal.call_method1("pthread_sigmask", (signal.getattr(how)?, set));
+        let before = mask("SIG_BLOCK", [signal.getattr("SIGPIPE")?].into_pyobject(py)?)?;
+        let spawned = spawn();
+        mask("SIG_SETMASK", before).and(spawned)
+    })
 }
 
 impl Engine {
@@ -93,6 +110,7 @@ impl Engine {
             stall_limit,
             telemetry,
             running: Mutex::default(),
+            closed_by: OnceLock::new(),
         }
     }
 
@@ -117,12 +135,17 @@ impl Engine {
         work()
     }
 
-    fn runtime(&self) -> io::Result<Handle> {
-        let mut running = locked(&self.running);
-        if running.is_none() {
-            *running = Some(self.start()?);
+    fn runtime(&self) -> PyResult<Handle> {
+        if let Some(running) = &*locked(&self.running) {
+            return Ok(running.runtime.clone());
         }
-        Ok(running.as_ref().expect("just started").runtime.clone())
+        with_sigpipe_blocked(|| {
+            let mut running = locked(&self.running);
+            if running.is_none() {
+                *running = Some(self.start()?);
+            }
+            Ok(running.as_ref().expect("just started").runtime.clone())
+        })
     }
 
     fn start(&self) -> io::Result<Running> {
@@ -132,7 +155,7 @@ impl Engine {
         let (work, stall_limit, telemetry) =
             (self.work.clone(), self.stall_limit, self.telemetry.clone());
         // The thread's references also keep a forked child from ever dropping these.
-        std::thread::Builder::new()
+        thread::Builder::new()
             .name("claimlock".into())
             .spawn(move || {
                 telemetry::send_to(telemetry);
@@ -182,6 +205,11 @@ impl Engine {
         F: Future<Output = Outcome> + Send + 'static,
     {
         let mut interrupts = self.work.interrupts.subscribe();
+        // After a close, a grant would outlive the thread that renews it. The exception is for the
+        // exit handlers that run after ours.
+        if (self.closed_by.get()).is_some_and(|it| *it != thread::current().id()) {
+            interrupts.mark_changed();
+        }
         let wait = Box::pin(wait(interrupts.clone()));
         self.call(async move {
             tokio::select! {
@@ -193,6 +221,7 @@ impl Engine {
     }
 
     pub fn interrupt(&self) {
+        let _ = self.closed_by.set(thread::current().id());
         self.work.interrupts.send_replace(closed());
     }
 

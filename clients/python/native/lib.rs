@@ -48,9 +48,10 @@ mod _native {
     }
 
     #[pyfunction]
-    fn before_fork() {
-        // gevent can run the hooks of two forks on one thread.
-        SOCKETS.set(Some(SOCKETS.take().unwrap_or_else(fork::lock_sockets)));
+    fn before_fork(py: Python<'_>) {
+        // Another thread's fork may have the lock, and need the GIL. gevent can run the hooks of
+        // two forks on one thread.
+        py.detach(|| SOCKETS.set(Some(SOCKETS.take().unwrap_or_else(fork::lock_sockets))));
     }
 
     #[pyfunction]

@@ -49,17 +49,17 @@ class Inbox:
 class Worker(Inbox):
     """A daemon thread, or under gevent a greenlet, that runs callbacks. Use it from any thread."""
 
-    def __init__(self, name: str, on_unrequested: Callback = lambda _: None) -> None:
+    def __init__(self, name: str, on_unrequested: Callback = lambda _: None, capacity: int | None = None) -> None:
         super().__init__()
         self._on_unrequested = on_unrequested
         self._pid = os.getpid()
-        self._ready: deque[Callable[[], object]] = deque()
+        self._ready: deque[Callable[[], object]] = deque(maxlen=capacity)
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         # With an empty context, it belongs to no request.
         self.thread = threading.Thread(target=self._run, name=name, daemon=True, context=contextvars.Context())
 
     def call_soon(self, work: Callable[[], object]) -> None:
-        """Safe to call from a finalizer."""
+        """Safe to call from a finalizer. Beyond the capacity, it drops the oldest work."""
         self._ready.append(work)
         self.port.wake()
 

@@ -4,7 +4,7 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from .. import _native
-from . import runtime, telemetry, trace, waiting
+from . import runtime, trace, waiting
 from .background import Task
 from .effects import late_writes
 from .util.clock import monotonic
@@ -54,10 +54,9 @@ class Connection:
     def finish_closing(self) -> None:
         if self._closing is not None:
             waiting.run(self._closing)
-            self.flush_telemetry()
 
     def flush_telemetry(self) -> None:
-        telemetry.flush(self.runtime.telemetry, self.pid)
+        runtime.flush_telemetry()
 
     def close(self, timeout: float | None) -> Work[None]:
         """Stops all renewals at once. The coroutine waits up to ``timeout`` seconds, then ends the remaining calls."""

@@ -8,12 +8,16 @@ import contextlib
 import logging
 import os
 import sys
+import threading
 import weakref
+from functools import partial
 from typing import Protocol
 
 from .. import _native
-from . import telemetry
+from . import telemetry, trace
 from .background import Inbox, Worker
+
+_log = logging.getLogger("claimlock")
 
 
 class Closable(Protocol):
@@ -31,7 +35,7 @@ class Runtime:
     def __init__(self) -> None:
         self.pid = os.getpid()
         self.worker = Worker("claimlock")
-        self.telemetry = Worker("claimlock-telemetry", telemetry.emit)
+        self.telemetry = Worker("claimlock-telemetry", telemetry.emit, capacity=8192)
         self.inboxes: weakref.WeakKeyDictionary[object, Inbox] = weakref.WeakKeyDictionary()
         """By asyncio loop or gevent hub."""
         self._open: weakref.WeakKeyDictionary[Closable, None] = weakref.WeakKeyDictionary()
@@ -46,6 +50,7 @@ class Runtime:
             closable.start_closing()
         for closable in closables:
             closable.finish_closing()
+        telemetry.flush(self.telemetry)
 
 
 # Threads may race to add an entry. A mutex could be inherited locked.
@@ -64,10 +69,9 @@ def current() -> Runtime:
 
 
 def _start(runtime: Runtime) -> None:
-    runtime.worker.thread.start()
-    runtime.telemetry.thread.start()
-    # This precedes the exit handler of a tracer provider that has been set up.
-    atexit.register(telemetry.flush, runtime.telemetry, runtime.pid)
+    # OpenTelemetry's instrumentation of threads would give them the caller's span.
+    trace.detached(runtime.worker.thread.start)
+    trace.detached(runtime.telemetry.thread.start)
     # multiprocessing workers exit without running the handlers that they inherit.
     processes = sys.modules.get("multiprocessing.process")
     if processes is not None and processes.parent_process() is not None:
@@ -76,15 +80,27 @@ def _start(runtime: Runtime) -> None:
         util.Finalize(None, at_exit, exitpriority=-100)
     eventlet = sys.modules.get("eventlet.patcher")
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
-        logging.getLogger("claimlock").warning(
-            "eventlet is not supported: each call blocks every green thread. Use gevent or threads"
-        )
+        _log.warning("eventlet is not supported: each call blocks every green thread. Use gevent or threads")
 
 
 def at_exit() -> None:
     """Closes this process's clients, with a bounded wait."""
     if runtime := _by_pid.get(os.getpid()):
         runtime.close_all()
+
+
+def flush_telemetry() -> None:
+    if runtime := _by_pid.get(os.getpid()):
+        telemetry.flush(runtime.telemetry)
+
+
+def _divert_from_worker(record: logging.LogRecord) -> bool:
+    """A log filter. The worker reports losses and continues calls, so it must not wait for a handler."""
+    runtime = _by_pid.get(os.getpid())
+    if runtime is None or threading.current_thread() is not runtime.worker.thread:
+        return True
+    runtime.telemetry.call_soon(partial(_log.handle, record))
+    return False
 
 
 def _after_fork_in_child() -> None:
@@ -96,6 +112,7 @@ def _after_fork_in_child() -> None:
     _by_pid.clear()
 
 
+_log.addFilter(_divert_from_worker)
 atexit.register(at_exit)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(

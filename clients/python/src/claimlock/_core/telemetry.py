@@ -1,15 +1,17 @@
 """Passes the Rust client's records to ``logging`` and OpenTelemetry. Runs on the telemetry thread."""
 
+import atexit
 import contextlib
 import logging
-import os
 import sys
 import threading
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..errors import Loss, LossReason
 from . import failure, replies
 from .background import Worker
+lazy from . import runtime
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
@@ -28,10 +30,11 @@ def emit(record: replies.Reply) -> None:
             _emit_call(*fields)
 
 
-def flush(worker: Worker, pid: int) -> None:
+def flush(worker: Worker) -> None:
     """Waits briefly for the queued records. Call it from another thread."""
-    if pid == os.getpid() and threading.current_thread() is not worker.thread:
-        worker.call_soon((is_flushed := threading.Event()).set)
+    if threading.current_thread() is not worker.thread:
+        # The worker may be busy with an earlier batch of records, so this waits for one more round.
+        worker.call_soon(partial(worker.call_soon, (is_flushed := threading.Event()).set))
         # gevent's hub cannot wait.
         with contextlib.suppress(Exception):
             is_flushed.wait(_FLUSH_TIMEOUT)
@@ -59,6 +62,8 @@ def call_tracer() -> Any:
     global _call_tracer
     provider = sys.modules["opentelemetry.trace"].get_tracer_provider()
     if _call_tracer[0] is not provider:
+        # This runs before the provider's exit handler, which was registered earlier.
+        atexit.register(runtime.flush_telemetry)
         # No other code uses this scope, so its tracer can have its own generator.
         tracer = provider.get_tracer("claimlock.rpc")
         if hasattr(tracer, "id_generator"):

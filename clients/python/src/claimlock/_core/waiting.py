@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import types
+import weakref
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any
@@ -82,10 +83,14 @@ def block(op: Op, timeout: float = FOREVER) -> Any:
 def _block_greenlet(gevent: Any, hub: Any, op: Op, timeout: float) -> Any:
     process = runtime.current()
     if (inbox := process.inboxes.get(hub)) is None:
+        # A started watcher is never freed, nor is its hub. Close the ports of the hubs whose threads have ended.
+        for other in process.inboxes.keyrefs():
+            if getattr(ended := other(), "dead", False):
+                process.inboxes.pop(ended, None)
         inbox = process.inboxes[hub] = Inbox()
-        watcher = hub.loop.io(inbox.port.fileno(), 1)
+        watcher, watched = hub.loop.io(inbox.port.fileno(), 1), weakref.ref(inbox)
         # A forked child keeps the hub, and must leave the port to the parent.
-        watcher.start(lambda: inbox.drain() if process.pid == os.getpid() else watcher.stop())
+        watcher.start(lambda: it.drain() if (it := watched()) and process.pid == os.getpid() else watcher.stop())
     waiter = gevent.hub.Waiter(hub)
     cancel = inbox.post(op, waiter.switch)
     try:
@@ -113,10 +118,11 @@ def on_loop(loop: asyncio.AbstractEventLoop, op: Op, callback: Callback) -> Canc
         inbox = Inbox()
         try:
             contextvars.Context().run(loop.add_reader, inbox.port.fileno(), inbox.drain)
+            # Only the loop owns it. Closing the loop then frees its pending tasks, and rolls back their grants.
+            process.inboxes[loop] = weakref.proxy(inbox)
         except NotImplementedError:
             # The default loop on Windows cannot watch a socket.
-            inbox = process.worker
-        process.inboxes[loop] = inbox
+            inbox = process.inboxes[loop] = process.worker
     return inbox.post(op, partial(post, loop, callback) if inbox is process.worker else callback)
 
 
