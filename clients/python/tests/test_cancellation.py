@@ -1,24 +1,24 @@
 """A cancelled caller's grants are released, unless work may still use them."""
 
 import asyncio
+import contextlib
 import gc
-import inspect
+import itertools
 import signal
 import subprocess
 import sys
-import textwrap
-import threading
 import time
-from typing import Any
+from collections import Counter
+from functools import partial
 
 import pytest
 
-from claimlock import AsyncClaimlock, Claimlock, Effect, LossReason, Request, outcome
-from claimlock._core import runtime
-from claimlock.testing import Proxy, Service
+from claimlock import AsyncClaimlock, Claimlock, Effect, Request, ResponseGone, Uncertain, outcome
+from claimlock.testing import Service
 
 from .conftest import eventually
-from .operator_ import is_held
+from .operator_ import is_claimed, is_held
+from .test_processes import GEVENT, command
 
 
 def is_free(client: Claimlock, name: str) -> bool:
@@ -95,30 +95,38 @@ def test_gc_leaves_handles_to_expire(claimlock_client: Claimlock, name: str) -> 
     assert again.claim.taken_over
 
 
+def test_closed_loop_keeps_no_grant(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
+    """The grant arrives after the loop has been closed, with its task still pending."""
+    loop = asyncio.new_event_loop()
+    with claimlock_client.lock(name):
+        loop.create_task(claimlock_client.as_async().lock(name).__aenter__())  # noqa: RUF006
+        loop.run_until_complete(asyncio.sleep(0.1))
+        loop.close()
+    eventually(lambda: is_held(claimlock_service, name))
+    gc.collect()
+    eventually(lambda: is_free(claimlock_client, name))
+
+
 @pytest.mark.parametrize("where", ["waiting", "working", "entering"])
 def test_sigint_releases_blocks(claimlock_service: Service, claimlock_client: Claimlock, name: str, where: str) -> None:
     """Ctrl-C gives Python's usual exit code and traceback, and none from the client."""
     program = f"""
-        import sys, time
-        from claimlock import Claimlock
-        client = Claimlock({claimlock_service.endpoint!r})
-        lock = client.lock({name!r})
+        client = Claimlock(endpoint)
+        lock = client.lock(name)
         print("held", flush=True)
         if {where!r} == "waiting":
-            client.lock({name!r})
+            client.lock(name)
         elif {where!r} == "working":
             with lock:
                 time.sleep(60)
         else:
             while True:
                 # An interrupt between the acquisition and the block leaves the lock to expire.
-                with client.lock({name + "-other"!r}, lease=5):
+                with client.lock(name + "-other", lease=5):
                     pass
     """
-    process = subprocess.Popen(
-        [sys.executable, "-c", textwrap.dedent(program)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
-    assert process.stdout is not None
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    process = subprocess.Popen(command(claimlock_service.endpoint, name, program), **pipes)
     assert process.stdout.readline() == "held\n"
     time.sleep(0.5)
     process.send_signal(signal.SIGINT)
@@ -129,71 +137,78 @@ def test_sigint_releases_blocks(claimlock_service: Service, claimlock_client: Cl
     eventually(lambda: is_free(claimlock_client, name + "-other"))
 
 
-@pytest.mark.parametrize("is_posted", [False, True])
-def test_interrupted_start_leaves_no_unawaited_coroutine(monkeypatch: pytest.MonkeyPatch, is_posted: bool) -> None:
-    running, work = runtime.current(), asyncio.sleep(0.01)
-    ended = threading.Event()
-
-    def interrupt(*args: Any) -> None:
-        monkeypatch.undo()
-        if is_posted:
-            running.loop.post(*args)
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(running.loop, "post", interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        running.submit(lambda: work, ended.set)
-    eventually(lambda: inspect.getcoroutinestate(work) == inspect.CORO_CLOSED and ended.is_set() == is_posted)
-
-
-def test_interrupted_call_rolls_back(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
-    """The main thread is interrupted, and the process keeps running."""
-    with Proxy(claimlock_service.grpc_addr) as proxy:
-        program = f"""
-            import signal, time
-            from claimlock import Claimlock
-            client = Claimlock({proxy.endpoint!r}, call_timeout=20)
-            client.lock({name + "-before"!r}).release()
-            print("ready", flush=True)
-            input()
-            try:
-                client.lock({name!r})
-            except KeyboardInterrupt:
-                print("interrupted", flush=True)
-            input()
-        """
-        process = subprocess.Popen(
-            [sys.executable, "-c", textwrap.dedent(program)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        assert process.stdout is not None
-        assert process.stdin is not None
-        assert process.stdout.readline() == "ready\n"
-        proxy.hold_replies()
-        process.stdin.write("\n")
-        process.stdin.flush()
-        eventually(lambda: is_held(claimlock_service, name))
+@pytest.mark.parametrize(
+    ("caller", "prelude"),
+    [
+        ("with contextlib.suppress(KeyboardInterrupt): take(client)", ""),
+        ("with contextlib.suppress(KeyboardInterrupt): take(client)", GEVENT),
+        ("with contextlib.suppress(KeyboardInterrupt): asyncio.run(take_async())", ""),
+        ("threading.Thread(target=take, args=(client,), daemon=True).start(); signal.pause()", ""),
+    ],
+    ids=["Ctrl-C", "gevent", "cancellation", "exit"],
+)
+@pytest.mark.parametrize("kind", ["lock", "claim"])
+def test_unreceived_grant_is_rolled_back(
+    claimlock_service, claimlock_client, claimlock_proxy, name: str, kind: str, caller: str, prelude: str
+) -> None:
+    program = f"""
+        client, request = Claimlock(endpoint, call_timeout=20), Request(name, on_lease_over="mark_uncertain")
+        take = lambda client: client.lock(name) if {kind!r} == "lock" else client.begin(request)
+        async def take_async():
+            await take(client.as_async())
+        client.lock(name + "-before").release()
+        input("\\n")
+        {caller}
+        input()
+    """
+    arguments = command(claimlock_proxy.endpoint, name, program, prelude)
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        process.stdout.readline()
+        claimlock_proxy.hold_replies()
+        process.stdin.write(b"\n")
+        eventually(lambda: is_held(claimlock_service, name) or is_claimed(claimlock_service, name))
         process.send_signal(signal.SIGINT)
-        assert process.stdout.readline() == "interrupted\n"
-        proxy.pass_on()
-        eventually(lambda: is_free(claimlock_client, name))
-        process.communicate("\n", timeout=20)
-        assert process.returncode == 0
+        with claimlock_client.lock(name, wait=10):
+            claimlock_client.idempotent(Request(name, wait=10, on_lease_over="mark_uncertain"), lambda _: 1)
+        claimlock_proxy.pass_on()
+        process.communicate(b"\n", timeout=20)
+    assert process.returncode == (-signal.SIGINT if "daemon" in caller else 0)
 
 
-def test_close_wakes_loss_waiter(claimlock_service: Service, name: str) -> None:
-    client = Claimlock(claimlock_service.endpoint)
-    lock = client.lock(name)
-    heard: list[LossReason | None] = []
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("kind", ["lock", "claim"])
+def test_interrupt_at_every_point(claimlock_client: Claimlock, name: str, kind: str) -> None:
+    """Python runs signal handlers when a function starts, and when a native one returns."""
+    runs, delivered = Counter(), set()
 
-    def wait() -> None:
-        lock.lost.wait(20)
-        heard.append(lock.lost.reason)
+    def use(key: str) -> None:
+        if kind == "claim":
+            request = Request(key, lease=2, wait=5, on_lease_over="mark_uncertain")
+            claimlock_client.idempotent(request, lambda _: runs.update([key]))
+        else:
+            with claimlock_client.lock(key, lease=2, lock_delay=0, wait=5):
+                pass
 
-    thread = threading.Thread(target=wait)
-    thread.start()
-    client.close()
-    thread.join(20)
-    assert heard == [LossReason.RELEASED]
+    def profile(key: str, countdown: itertools.count, _: object, event: str, function: object) -> None:
+        if event == "c_return" and function.__name__ == "deliver":
+            delivered.add(key)
+        if event in ("call", "c_return") and not next(countdown):
+            raise KeyboardInterrupt
+
+    use(name)
+    keys = []
+    for point in itertools.count():
+        keys.append(f"{name}-{point}")
+        with contextlib.suppress(KeyboardInterrupt):
+            sys.setprofile(partial(profile, keys[-1], countdown := itertools.count(-point)))
+            use(keys[-1])
+            sys.setprofile(None)
+        if next(countdown) <= 0:
+            break
+    gc.collect()
+    assert 20 < len(delivered) < len(keys) - 20
+    for key in keys:
+        # Nothing is still renewed, and only a claim whose work may have started becomes uncertain.
+        with contextlib.suppress(*((Uncertain, ResponseGone) if key in delivered else ())):
+            use(key)
+    assert set(runs.values()) <= {1}

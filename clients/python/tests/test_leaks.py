@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import os
-import threading
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from claimlock import Claimlock, Request
 
 from .conftest import eventually
+from .test_processes import GEVENT, run
 
 
 def resident() -> int:
@@ -19,8 +19,9 @@ def resident() -> int:
     return int(fields[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def files() -> int:
-    return len(os.listdir("/proc/self/fd"))
+def files_and_threads() -> int:
+    gc.collect()
+    return len(os.listdir("/proc/self/fd")) + len(os.listdir("/proc/self/task"))
 
 
 @pytest.mark.stress
@@ -41,33 +42,39 @@ def test_claims_and_locks_do_not_leak(claimlock_client: Claimlock, name: str) ->
             await asyncio.gather(*(one(start + of) for of in range(50)))
 
     asyncio.run(block(0, 2000))
-    gc.collect()
-    before = resident(), files(), threading.active_count()
+    before = files_and_threads(), resident()
     for number in range(1, 5):
         asyncio.run(block(number, 2000))
     core = claimlock_client._core.connection()
-    eventually(lambda: not core.held and not core._background and not core.keep_alive._leases)
-    gc.collect()
-    assert files() <= before[1] + 5
-    assert threading.active_count() <= before[2] + 2
-    assert resident() < before[0] + 30 * 1024 * 1024
+    eventually(lambda: not core.held and not core._background and files_and_threads() <= before[0] + 2)
+    assert resident() < before[1] + 5 * 1024 * 1024
 
 
-def test_clients_do_not_leak(claimlock_client: Claimlock, name: str) -> None:
-    endpoint = claimlock_client.settings.endpoint
+@pytest.mark.parametrize("ending", ["close", "drop", "loop"])
+def test_clients_and_loops_do_not_leak(claimlock_client: Claimlock, name: str, ending: str) -> None:
+    async def use(client: Claimlock) -> object:
+        async with client.as_async().lock(name):
+            return asyncio.get_running_loop()
 
-    def use(number: int) -> None:
-        client = Claimlock(endpoint)
-        client.lock(f"{name}-{number}").release()
-        if number % 2:
+    asyncio.run(use(claimlock_client))
+    before, loops = files_and_threads(), []
+    for _ in range(50):
+        client = claimlock_client if ending == "loop" else Claimlock(claimlock_client.settings.endpoint)
+        loops.append(asyncio.run(use(client)))
+        if ending == "close":
             client.close()
+    eventually(lambda: files_and_threads() <= before + 8)
 
-    for number in range(10):
-        use(number)
-    gc.collect()
-    before = files(), threading.active_count()
-    for number in range(100):
-        use(number)
-    gc.collect()
-    eventually(lambda: files() <= before[0] + 10)
-    eventually(lambda: threading.active_count() <= before[1] + 10)
+
+def test_gevent_hubs_do_not_leak(claimlock_service, name: str) -> None:
+    program = """
+        from gevent.threadpool import ThreadPool
+        client = Claimlock(endpoint)
+        client.lock(name).release()
+        before = len(os.listdir("/proc/self/fd"))
+        for _ in range(20):
+            (pool := ThreadPool(1)).apply(lambda: client.lock(name).release())
+            pool.kill()
+        assert len(os.listdir("/proc/self/fd")) < before + 20
+        """
+    run(claimlock_service, name, program, prelude=GEVENT)

@@ -1,15 +1,18 @@
-"""Closing with running work, and errors and leases in worker pools."""
+"""Closing with running work, errors in worker pools, and other event loops and signal settings."""
 
+import asyncio
+import concurrent.futures
 import inspect
 import pickle
-import subprocess
-import sys
 from typing import Any
 
 import pytest
 
-from claimlock import Claimlock, ErrorKind, Loss, LossReason, Request, Response, errors, outcome
+from claimlock import Claimlock, ErrorKind, LeaseLost, Loss, LossReason, Request, Response, errors, outcome
 from claimlock.testing import Service
+
+from .operator_ import force_release
+from .test_processes import GEVENT, run
 
 
 @pytest.mark.parametrize("cls", [it for it in vars(errors).values() if hasattr(it, "with_traceback")])
@@ -20,12 +23,24 @@ def test_errors_survive_pickling(cls: Any) -> None:
     assert (type(copy), str(copy), vars(copy)) == (cls, "text", vars(error))
 
 
-def test_close_keeps_a_running_lock(claimlock_client: Claimlock, name: str) -> None:
-    with claimlock_client.lock(name) as lock:
-        claimlock_client.close(0.2)
-        assert lock.lost.is_set()
-        assert claimlock_client.try_lock(name) is None
-    assert claimlock_client.try_lock(name)
+@pytest.mark.parametrize("pipeline", [False, True])
+def test_close_keeps_a_running_lock(claimlock_service: Service, name: str, pipeline: bool) -> None:
+    with Claimlock(claimlock_service.endpoint, pipeline=pipeline) as client:
+        with concurrent.futures.ThreadPoolExecutor() as pool, client.lock(name) as lock:
+            waiter = pool.submit(lock.lost.wait, 20)
+            client.close(0.2)
+            assert (waiter.result(), lock.lost.reason) == (True, LossReason.RELEASED)
+            assert client.try_lock(name) is None
+        assert client.try_lock(name)
+
+
+def test_call_that_races_with_close_gets_no_grant(claimlock_client: Claimlock, name: str, monkeypatch) -> None:
+    """Nothing would renew the grant, or report its loss."""
+    connection = claimlock_client._core.connection()
+    monkeypatch.setattr(claimlock_client._core, "connection", lambda: connection)
+    claimlock_client.close()
+    with concurrent.futures.ThreadPoolExecutor() as pool, pytest.raises(errors.Unavailable, match="was closed"):
+        pool.submit(claimlock_client.lock, name).result()
 
 
 def test_close_keeps_a_running_claim(claimlock_client: Claimlock, name: str) -> None:
@@ -39,24 +54,54 @@ def test_close_keeps_a_running_claim(claimlock_client: Claimlock, name: str) -> 
     ]
 
 
-_GEVENT = """
-import asyncio, os, signal, sys, gevent, claimlock
-os.register_at_fork(after_in_child=lambda: signal.alarm(20))
-monkey.patch_all()
-client = claimlock.Claimlock(sys.argv[1])
-def work():
-    # end_on_close opens the renewal stream at once. asyncio.run fails if it sees the client's loop.
-    with client.lock(sys.argv[2], end_on_close=True):
-        asyncio.run(asyncio.sleep(0.1))
-gevent.joinall([gevent.spawn(work) for _ in range(3)], raise_error=True)
-with client.lock(sys.argv[2], end_on_close=True):
-    gevent.sleep(0.1)
-    assert os.waitpid(os.fork() or os._exit(0), 0)[1] == 0
-"""
+@pytest.mark.parametrize("prelude", [GEVENT, ""], ids=["patched first", "imported first"])
+def test_gevent(claimlock_service: Service, name: str, prelude: str) -> None:
+    program = f"""
+        import gevent
+        {GEVENT}
+        client = Claimlock(endpoint)
+        def work():
+            with client.lock(name, wait=10) as lock:
+                assert not lock.lost.wait(0.05)
+                asyncio.run(asyncio.sleep(0.05))
+        gevent.joinall([gevent.spawn(work) for _ in range(3)], raise_error=True)
+        """
+    run(claimlock_service, name, program, prelude=prelude)
 
 
-@pytest.mark.parametrize("before_import", ["monkey.patch_all()", ""])
-def test_gevent(claimlock_service: Service, name: str, before_import: str) -> None:
-    pytest.importorskip("gevent")
-    code = f"from gevent import monkey; {before_import}{_GEVENT}"
-    subprocess.run([sys.executable, "-c", code, claimlock_service.endpoint, name], check=True, timeout=60)
+class _LoopWithoutReaders(asyncio.SelectorEventLoop):
+    """Like the default loop on Windows."""
+
+    add_reader = asyncio.AbstractEventLoop.add_reader
+
+
+@pytest.mark.parametrize("new_loop", [_LoopWithoutReaders, lambda: pytest.importorskip("uvloop").new_event_loop()])
+def test_other_event_loops(claimlock_service: Service, async_claimlock_client, name: str, new_loop: Any) -> None:
+    async def main() -> None:
+        async with async_claimlock_client.lock(name), asyncio.timeout(0.1):
+            with pytest.raises(asyncio.CancelledError):
+                await async_claimlock_client.lock(name)
+        with pytest.raises(LeaseLost):
+            async with asyncio.timeout(20), async_claimlock_client.lock(name, lease=3, wait=5):
+                force_release(claimlock_service, name)
+                await asyncio.Future()
+
+    asyncio.run(main(), loop_factory=new_loop)
+
+
+def test_broken_connection_raises_no_sigpipe(claimlock_service: Service, name: str) -> None:
+    program = """
+        import socket
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        listener = socket.create_server(("127.0.0.1", 0))
+        def reset():
+            while True:
+                listener.accept()[0].close()
+        threading.Thread(target=reset, daemon=True).start()
+        for _ in range(50):
+            with Claimlock(f"http://127.0.0.1:{listener.getsockname()[1]}", call_timeout=0.05) as client:
+                with contextlib.suppress(CallFailed):
+                    client.try_lock(name, token="t" * 16)
+        assert not signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        """
+    run(claimlock_service, name, program)

@@ -1,11 +1,15 @@
 """Forks and process exit. Each test runs in a separate process."""
 
+import hashlib
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -14,13 +18,14 @@ from pathlib import Path
 import pytest
 
 from claimlock import Claimlock, Request, outcome
-from claimlock.testing import Service
+from claimlock.testing import Service, start_claimlock
 
 from .conftest import eventually
-from .operator_ import is_held, lease_left
+from .operator_ import is_held, lease_left, waiters
+from .test_tls import certificates  # noqa: F401
 
 _HEAD = """
-import multiprocessing, os, sys, threading, time, traceback
+import asyncio, contextlib, gc, os, signal, subprocess, sys, threading, time, traceback
 from claimlock import *
 endpoint, name = sys.argv[1:3]
 
@@ -52,44 +57,37 @@ def forked(work):
 """
 
 
-def run(service: Service, name: str, program: str, *, timeout: float = 120) -> str:
+GEVENT = "from gevent import monkey; monkey.patch_all()"
+with_and_without_gevent = pytest.mark.parametrize("prelude", ["", GEVENT], ids=["threads", "gevent"])
+
+
+def command(endpoint: str, name: str, program: str, prelude: str = "") -> list[str]:
+    code = prelude + _HEAD + textwrap.dedent(program)
+    return [sys.executable, "-W", "error::ResourceWarning", "-c", code, endpoint, name]
+
+
+def run(service: Service, name: str, program: str, *, prelude: str = "", timeout: float = 120) -> str:
     """Runs a program, checks that it reports no error, and returns its output."""
     done = subprocess.run(
-        [
-            sys.executable,
-            "-W",
-            "error::ResourceWarning",
-            "-c",
-            _HEAD + textwrap.dedent(program),
-            service.endpoint,
-            name,
-        ],
-        capture_output=True,
-        text=True,
-        timeout=timeout,
+        command(service.endpoint, name, program, prelude), capture_output=True, text=True, timeout=timeout
     )
     assert done.returncode == 0, done.stderr
-    assert "Traceback" not in done.stderr, done.stderr
-    assert "Exception ignored" not in done.stderr, done.stderr
-    # grpc logs this if it does not prepare for a fork. The child may then abort.
-    assert "skipping fork() handlers" not in done.stderr, done.stderr
+    assert not re.search("Traceback|Exception ignored|panicked", done.stderr), done.stderr
     return done.stdout
 
 
+@with_and_without_gevent
 @pytest.mark.parametrize("pipeline", [False, True])
-def test_parent_and_child_survive_fork(claimlock_service: Service, name: str, pipeline: bool) -> None:
+def test_fork_during_calls(claimlock_service: Service, name: str, pipeline: bool, prelude: str) -> None:
     """Forks with a held lock, open streams, and calls in flight on other threads."""
-    said = run(
-        claimlock_service,
-        name,
-        """
-        client = Claimlock(endpoint, pipeline=PIPELINE)
-        held = client.lock(name, lease=10)
-        time.sleep(1.3)
+    program = f"""
+        client, parent = Claimlock(endpoint, pipeline={pipeline}), os.getpid()
+        held = client.lock(name, end_on_close=True)
         stop, calls = threading.Event(), [0]
         def load(number):
-            while not stop.is_set():
-                with client.lock(f"{name}-{number}", wait=10):
+            # Greenlets continue in a child.
+            while not stop.is_set() and os.getpid() == parent:
+                with client.lock(f"{{name}}-{{number}}", wait=10):
                     calls[0] += 1
         threads = [threading.Thread(target=load, args=(number,), daemon=True) for number in range(3)]
         for thread in threads:
@@ -97,64 +95,126 @@ def test_parent_and_child_survive_fork(claimlock_service: Service, name: str, pi
         def child():
             assert client.try_lock(name) is None
             with client.lock(name + "-child", wait=10) as lock:
-                time.sleep(0.2)
+                time.sleep(0.1)
                 assert not lock.lost.is_set()
             forked(lambda: client.lock(name + "-grandchild", wait=10).release())
         for _ in range(10):
             forked(child)
+            subprocess.run(["true"], check=True)
+            subprocess.run(["true"], check=True, preexec_fn=lambda: None)
         stop.set()
         for thread in threads:
             thread.join(20)
+            assert not thread.is_alive(), "a child took its response"
         assert not held.lost.is_set()
         assert calls[0] > 10, calls
         held.release()
-        print("done")
-        """.replace("PIPELINE", str(pipeline)),
-    )
-    assert said == "done\n"
-
-
-def test_child_inherits_no_grants(claimlock_service: Service, name: str) -> None:
-    run(
-        claimlock_service,
-        name,
         """
-        import gc
+    run(claimlock_service, name, program, prelude=prelude)
+
+
+@with_and_without_gevent
+@pytest.mark.parametrize("before", ["pass", "use()", "use(); client.close()"])
+def test_fork_of_idle_client(claimlock_service: Service, name: str, before: str, prelude: str) -> None:
+    program = f"""
         client = Claimlock(endpoint)
-        with client.lock(name) as lock:
-            def child():
-                global lock
-                for use in (lock.release, lock.leave):
+        use = lambda: client.lock(name, wait=5).release()
+        for _ in range(5):
+            {before}
+            forked(use)
+        use()
+        """
+    run(claimlock_service, name, program, prelude=prelude)
+
+
+def test_threads_fork_concurrently(claimlock_service: Service, name: str) -> None:
+    # This hook runs after the client's, and lets another thread reach that one.
+    prelude = "import os, time; os.register_at_fork(before=lambda: time.sleep(0.01))"
+    program = """
+        client = Claimlock(endpoint)
+        use = lambda: client.lock(name, wait=20).release()
+        for _ in range(4):
+            threading.Thread(target=forked, args=(use,)).start()
+        """
+    run(claimlock_service, name, program, prelude=prelude, timeout=40)
+
+
+@with_and_without_gevent
+def test_child_inherits_no_grants(claimlock_service: Service, name: str, prelude: str) -> None:
+    """The child leaves both blocks, and exits through the exit handlers and the garbage collector."""
+    program = """
+        client, request = Claimlock(endpoint), Request(name, on_lease_over="take_over")
+        with client.lock(name, end_on_close=True) as lock, client.begin(request).claim as claim:
+            if not (child := os.fork()):
+                for use in (lock.release, lock.leave, claim.complete):
                     try:
                         use()
-                    except WrongProcess as told:
-                        assert str(os.getppid()) in str(told)
+                    except WrongProcess as error:
+                        assert str(os.getppid()) in str(error)
                     else:
                         raise AssertionError("it was used")
-                lock.__exit__(None, None, None)
-                del lock
-                gc.collect()
-                client.close()
-            keep = lock
-            forked(child)
-            lock = keep
-            assert client.try_lock(name) is None
+                assert lock.lost.is_set() and lock.lost.wait(5) and client.try_lock(name) is None
+                sys.exit(0)
+            ended(child)
+            assert client.try_lock(name) is None and isinstance(client.begin(request), outcome.InFlight)
             assert not lock.lost.is_set()
         client.try_lock(name).release()
-        """,
-    )
-
-
-def test_fork_before_first_call(claimlock_service: Service, name: str) -> None:
-    run(
-        claimlock_service,
-        name,
         """
+    run(claimlock_service, name, program, prelude=prelude)
+
+
+@pytest.mark.parametrize(
+    ("options", "prelude", "is_freed"),
+    [
+        ("lease=3, lock_delay=0", "", True),
+        ("lease=3, lock_delay=0", GEVENT, True),
+        ("end_on_close=True", "", True),
+        ("end_on_close=True", GEVENT, True),
+        # The control: without the client's hooks, the child keeps the connection open.
+        ("end_on_close=True", "import os; os.register_at_fork = lambda **_: None", False),
+    ],
+)
+def test_child_outlives_holder(claimlock_service: Service, name: str, options, prelude, is_freed) -> None:
+    """A child neither renews a lease nor keeps its connection open. The server detects a dead connection later."""
+    program = f"""
         client = Claimlock(endpoint)
-        forked(lambda: client.lock(name, wait=5).release())
-        client.lock(name, wait=5).release()
-        """,
+        lock = client.lock(name, {options})
+        time.sleep(0.5)
+        ended(begun(lambda: client.lock(name + "-child").release() or print(flush=True) or time.sleep(20)))
+        """
+    arguments = command(claimlock_service.endpoint, name, program, prelude)
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True) as holder:
+        assert holder.stdout.readline()
+        assert is_held(claimlock_service, name)
+        holder.kill()
+        deadline = time.monotonic() + (1.5 if "end_on_close" in options else 10)
+        eventually(lambda: not is_held(claimlock_service, name) or time.monotonic() > deadline)
+        is_free = not is_held(claimlock_service, name)
+        os.killpg(holder.pid, signal.SIGKILL)
+    assert is_free == is_freed
+
+
+def test_child_cannot_read_credentials(certificates: Path, tmp_path: Path, name: str) -> None:  # noqa: F811
+    """As when a worker drops its privileges."""
+    files, secret = shutil.copytree(certificates, tmp_path / "files"), "s" * 43
+    (files / "secret").write_text(secret)
+    (accepted := tmp_path / "accepted.toml").write_text(
+        f'[[credential]]\nname = "a"\nsha256 = "{hashlib.sha256(secret.encode()).hexdigest()}"\n'
+        'tenants = ["default"]\nroles = ["lock"]\n'
     )
+    tls = {"cert": "server.pem", "key": "server.key", "client-ca": "ca.pem"}
+    flags = [f"--credentials-file={accepted}", *(f"--tls-{it}-file={certificates / tls[it]}" for it in tls)]
+    program = f"""
+        os.chdir({str(files)!r})
+        tls = dict(ca_file="ca.pem", client_cert_file="client.pem", client_key_file="client.key")
+        client = Claimlock(endpoint.replace("http:", "https:"), credential_file="secret", **tls)
+        for file in os.listdir():
+            os.remove(file)
+        time.sleep(1.2)
+        forked(lambda: client.lock(name).release())
+        """
+    with start_claimlock(flags=flags) as service:
+        run(service, name, program)
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
@@ -205,217 +265,21 @@ def test_multiprocessing_shares_lock(claimlock_service: Service, name: str, meth
 
 
 def test_fork_with_asyncio(claimlock_service: Service, name: str) -> None:
-    run(
-        claimlock_service,
-        name,
-        """
-        import asyncio
+    program = """
         client = AsyncClaimlock(endpoint)
         async def work(resource):
             async with client.lock(resource, wait=10):
                 pass
         async def main():
-            async with client.lock(name):
-                await asyncio.sleep(1.2)
+            async with client.lock(name, end_on_close=True):
+                waiter = asyncio.create_task(work(name))
                 await asyncio.to_thread(forked, lambda: asyncio.run(work(name + "-child")))
-                await work(name + "-parent")
+                forked(lambda: asyncio.run(work(name + "-child")))
+            await waiter
         asyncio.run(main())
         forked(lambda: asyncio.run(work(name)))
-        """,
-    )
-
-
-@pytest.mark.stress
-def test_fork_during_send(claimlock_service: Service, name: str) -> None:
-    """Delays grpc's sender thread at a fork, as a busy machine can, while it holds a lock that grpc needs to pause
-    its other threads."""
-    run(
-        claimlock_service,
-        name,
         """
-        from grpc import _common
-        wait_once = _common._wait_once
-        def held_up(wait, timeout, then):
-            wait_once(wait, timeout, None)
-            if then is not None:
-                time.sleep(0.005)
-                then()
-        _common._wait_once = held_up
-        client = Claimlock(endpoint, call_timeout=20)
-        held = [client.lock(f"{name}-{number}", lease=10) for number in range(100)]
-        time.sleep(1.2)
-        for _ in range(6):
-            forked(lambda: client.lock(name, wait=20).release())
-        """,
-    )
-
-
-def test_rapid_forks(claimlock_service: Service, name: str) -> None:
-    """The next fork starts before a thread that grpc paused for the previous one has resumed, and lasts until it
-    does."""
-    run(
-        claimlock_service,
-        name,
-        """
-        # Registered before grpc's handler, so it runs after it.
-        os.register_at_fork(before=lambda: time.sleep(0.05))
-        client = Claimlock(endpoint)
-        with client.lock(name, lease=10) as lock:
-            time.sleep(1.3)
-            for _ in range(3):
-                children = [begun(lambda: client.lock(name + "-child", wait=20).release()) for _ in range(5)]
-                for child in children:
-                    ended(child)
-            assert not lock.lost.is_set()
-        """,
-    )
-
-
-@pytest.mark.stress
-def test_fork_during_stream_read(claimlock_service: Service, name: str) -> None:
-    """The reader wakes a few times a second and takes a lock that grpc needs in the child. Here it holds the lock
-    longer."""
-    run(
-        claimlock_service,
-        name,
-        """
-        from grpc import _common
-        wait_once = _common._wait_once
-        def held_up(wait, timeout, then):
-            wait_once(wait, timeout, then)
-            if threading.current_thread().name == "claimlock-stream":
-                time.sleep(0.2)
-        _common._wait_once = held_up
-        client = Claimlock(endpoint)
-        with client.lock(name, lease=10) as lock:
-            time.sleep(1.3)
-            for _ in range(4):
-                for child in [begun(lambda: None) for _ in range(5)]:
-                    ended(child)
-                    time.sleep(0.03)
-            assert not lock.lost.is_set()
-        """,
-    )
-
-
-def test_waiter_connections_survive_fork(claimlock_service: Service, name: str) -> None:
-    run(
-        claimlock_service,
-        name,
-        """
-        from claimlock._core.transport import transport
-        # Simulates thousands of waiters.
-        transport._MAX_PRIMARY_WAITERS = transport._MAX_WAITERS = 1
-        client = Claimlock(endpoint)
-        held = client.lock(name)
-        def wait():
-            with client.lock(name, wait=60):
-                got.append(1)
-        def share(number):
-            threads = [threading.Thread(target=wait) for _ in range(number)]
-            for thread in threads:
-                thread.start()
-            return threads
-        got, threads = [], share(4)
-        def child():
-            got.clear()
-            for thread in share(2):
-                thread.join(60)
-            assert len(got) == 2, got
-        until = time.monotonic() + 20
-        while len(client._core.connection().transport._channels) < 4:
-            assert time.monotonic() < until
-            time.sleep(0.01)
-        children = [begun(child) for _ in range(3)]
-        held.release()
-        for thread in threads:
-            thread.join(60)
-        assert len(got) == 4, got
-        for each in children:
-            ended(each)
-        """,
-    )
-
-
-@pytest.mark.stress
-def test_fork_with_stalled_network(claimlock_service: Service, name: str) -> None:
-    """Messages that the stream did not accept are resent."""
-    run(
-        claimlock_service,
-        name,
-        """
-        from claimlock.testing import Proxy
-        from claimlock.v1 import coordination_pb2 as pb
-        proxy = Proxy(endpoint.removeprefix("http://"))
-        client, direct = Claimlock(proxy.endpoint, pipeline=True, call_timeout=90), Claimlock(endpoint)
-        client.claim(pb.ClaimRequest(key=name))
-        proxy.hold()
-        told = []
-        large = pb.CompleteRequest(key=name, claim_token="t" * 16, response=pb.StoredResponse(body=bytes(60_000_000)))
-        def complete():
-            try:
-                client.complete(large)
-            except Invalid as error:
-                told.append(error)
-        sending = threading.Thread(target=complete)
-        sending.start()
-        time.sleep(0.5)
-        began = time.monotonic()
-        forked(lambda: direct.lock(name).release())
-        assert time.monotonic() - began < 10
-        proxy.pass_on()
-        sending.join(90)
-        assert told, "the service refuses it as too large"
-        """,
-    )
-
-
-def test_subprocesses_are_safe(claimlock_service: Service, name: str) -> None:
-    run(
-        claimlock_service,
-        name,
-        """
-        import subprocess
-        client = Claimlock(endpoint)
-        with client.lock(name):
-            for _ in range(20):
-                subprocess.run(["true"], check=True)
-        """,
-    )
-
-
-def test_aborted_subprocess_keeps_lock(claimlock_service: Service, name: str) -> None:
-    """With `preexec_fn`, Python closes the files of grpc's new threads in the child, which may abort it."""
-    run(
-        claimlock_service,
-        name,
-        """
-        import subprocess
-        client = Claimlock(endpoint)
-        with client.lock(name) as lock:
-            for _ in range(20):
-                subprocess.run(["true"], preexec_fn=lambda: None)
-            assert client.try_lock(name) is None
-            assert not lock.lost.is_set()
-        client.lock(name).release()
-        """,
-    )
-
-
-def test_early_grpc_import_warns_at_fork(claimlock_service: Service, name: str) -> None:
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-c",
-            "import grpc\n" + _HEAD + "client = Claimlock(endpoint)\nclient.lock(name).release()\nforked(lambda: None)",
-            claimlock_service.endpoint,
-            name,
-        ],
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert "GRPC_ENABLE_FORK_SUPPORT=1" in done.stderr
+    run(claimlock_service, name, program)
 
 
 @pytest.mark.parametrize("how", ["end", "exit", "error", "thread", "asynchronous"])
@@ -433,7 +297,6 @@ def test_exit_keeps_handles(claimlock_service: Service, claimlock_client: Claiml
                 time.sleep(0.5)
             threading.Thread(target=hold).start()
         elif how == "asynchronous":
-            import asyncio
             async def main():
                 globals()["other"] = await client.as_async().lock(name + "-other")
             asyncio.run(main())
@@ -449,19 +312,34 @@ def test_exit_keeps_handles(claimlock_service: Service, claimlock_client: Claiml
     assert is_held(claimlock_service, name + "-other") == (how in ("thread", "asynchronous"))
 
 
-def test_exit_with_server_down(claimlock_service: Service, name: str) -> None:
-    began = run(
-        claimlock_service,
-        name,
+@with_and_without_gevent
+def test_exit_with_daemon_threads(claimlock_service: Service, claimlock_client: Claimlock, name: str, prelude) -> None:
+    """They repeat their calls after any error. An exit handler that runs after the client's can still use it."""
+    program = """
+        client = Claimlock(endpoint)
+        def repeat(resource):
+            while True:
+                with contextlib.suppress(ClaimlockError), client.lock(resource):
+                    pass
+        for resource in (name, name + "-1", name + "-2"):
+            threading.Thread(target=repeat, args=(resource,), daemon=True).start()
+        time.sleep(0.3)
         """
+    handler = "import atexit; atexit.register(lambda: print(client.lock(name + '-last').release()))"
+    with claimlock_client.lock(name):
+        assert run(claimlock_service, name, program, prelude=f"{prelude}\n{handler}") == "0.0\n"
+        eventually(lambda: not waiters(claimlock_service, name))
+
+
+def test_exit_with_server_down(claimlock_service: Service, name: str) -> None:
+    program = """
         from claimlock.testing import Proxy
         proxy = Proxy(endpoint.removeprefix("http://"))
-        client = Claimlock(proxy.endpoint)
-        lock = client.lock(name)
+        lock = Claimlock(proxy.endpoint).lock(name)
         proxy.black_hole()
         print(time.monotonic())
-        """,
-    )
+        """
+    began = run(claimlock_service, name, program)
     assert time.monotonic() - float(began) < 5
 
 
@@ -502,8 +380,6 @@ def gunicorn(claimlock_service: Service, name: str, tmp_path: Path) -> Iterator[
             break
     else:
         pytest.fail("gunicorn does not start")
-    import threading
-
     threading.Thread(target=process.stderr.read, daemon=True).start()
     yield address
     process.send_signal(signal.SIGTERM)

@@ -1,8 +1,10 @@
-"""W3C trace context propagation, and the spans of lost leases."""
+"""W3C trace context propagation, spans, and the Rust client's log records."""
 
 import asyncio
 import concurrent.futures
 import contextlib
+import logging
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -14,14 +16,13 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from claimlock import Claimlock, Invalid, LeaseLost, LockHeld, Request
-from claimlock._core import runtime
-from claimlock._core.transport.channel import Channel
 from claimlock.testing import start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 from claimlock.v1 import coordination_pb2_grpc
 
 from .conftest import eventually
 from .operator_ import force_release
+from .test_processes import run
 
 GIVEN = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 tracer = TracerProvider().get_tracer("test")
@@ -47,19 +48,27 @@ def listening() -> Iterator[tuple[Listening, str]]:
     server.stop(0)
 
 
-def test_explicit_traceparent(listening: tuple[Listening, str]) -> None:
+@pytest.mark.parametrize("given", [GIVEN, None])
+def test_traceparent_without_span(listening: tuple[Listening, str], given: str | None) -> None:
     service, endpoint = listening
-    with Claimlock(endpoint, traceparent=GIVEN, credential="secret") as client:
+    with Claimlock(endpoint, traceparent=given, credential="secret") as client:
         client.claim(pb.ClaimRequest(key="k"))
-    assert service.heard[0]["traceparent"] == GIVEN
-    assert service.heard[0]["authorization"] == "Bearer secret"
+    assert (service.heard[0].get("traceparent"), service.heard[0]["authorization"]) == (given, "Bearer secret")
 
 
-def test_no_span_no_traceparent(listening: tuple[Listening, str]) -> None:
-    service, endpoint = listening
-    with Claimlock(endpoint) as client:
-        client.claim(pb.ClaimRequest(key="k"))
-    assert "traceparent" not in service.heard[0]
+@pytest.fixture
+def provider(monkeypatch: pytest.MonkeyPatch) -> TracerProvider:
+    """Acts as the application's global provider."""
+    provider = TracerProvider()
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
+    return provider
+
+
+@pytest.fixture
+def recorded(provider: TracerProvider) -> Callable[[str], list[Any]]:
+    """Returns the client's spans whose names start with a prefix. Closing a client flushes them."""
+    provider.add_span_processor(SimpleSpanProcessor(exporter := InMemorySpanExporter()))
+    return lambda prefix: [span for span in exporter.get_finished_spans() if span.name.startswith(prefix)]
 
 
 def test_caller_span_propagates(listening: tuple[Listening, str]) -> None:
@@ -86,8 +95,8 @@ def test_caller_span_propagates(listening: tuple[Listening, str]) -> None:
 
 
 @pytest.mark.parametrize("pipeline", [False, True])
-def test_server_span_is_a_child(name: str, pipeline: bool) -> None:
-    exported, parents = bytearray(), []
+def test_call_spans(name: str, recorded, pipeline: bool) -> None:
+    exported = bytearray()
     export = grpc.unary_unary_rpc_method_handler(lambda spans, _: exported.extend(spans) or b"")
     handler = grpc.method_handlers_generic_handler(
         "opentelemetry.proto.collector.trace.v1.TraceService", {"Export": export}
@@ -99,13 +108,19 @@ def test_server_span_is_a_child(name: str, pipeline: bool) -> None:
         "OTEL_BSP_SCHEDULE_DELAY": "50",
     }
     collector.start()
-    with start_claimlock(environ=environ) as service, Claimlock(service.endpoint, pipeline=pipeline) as client:
-        for _ in range(2):
-            with tracer.start_as_current_span("caller") as span:
-                client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1)
-            # The encoding of Span.parent_span_id: field 4, with 8 bytes.
-            parents.append(b"\x22\x08" + span.get_span_context().span_id.to_bytes(8, "big"))
-        eventually(lambda: all(parent in exported for parent in parents))
+    with start_claimlock(environ=environ) as service:
+        with Claimlock(service.endpoint, pipeline=pipeline) as client, tracer.start_as_current_span("caller") as caller:
+            client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1)
+            with pytest.raises(Invalid):
+                client.claim(pb.ClaimRequest(key="k", claim_token="short"))
+        for span, (method, code) in zip(recorded(""), [("Claim", 0), ("Complete", 0), ("Claim", 3)], strict=True):
+            rpc = {"rpc.system": "grpc", "rpc.service": "claimlock.v1.CoordinationService", "rpc.method": method}
+            assert span.attributes == rpc | {"rpc.grpc.status_code": code}
+            assert (span.name, span.kind) == (f"/{rpc['rpc.service']}/{method}", trace.SpanKind.CLIENT)
+            assert (span.parent, span.status.is_ok) == (caller.get_span_context(), not code)
+            assert caller.start_time < span.start_time < span.end_time < caller.end_time
+        # The encoding of the server's Span.parent_span_id: field 4, with 8 bytes.
+        eventually(lambda: all(b"\x22\x08" + it.context.span_id.to_bytes(8) in exported for it in recorded("")))
     collector.stop(0)
 
 
@@ -119,60 +134,86 @@ def test_pipelined_error_has_violations(claimlock_service) -> None:
 
 
 @pytest.mark.parametrize("pipeline", [False, True])
-def test_rotations_fail_no_rpc_and_streams_have_no_span(name, pipeline, monkeypatch) -> None:
-    """Watches what gRPC instrumentation sees: the span in which a stream opens, and every failed status."""
-    streams, failures, open_stream, failure = [], [], Channel.open_stream, Channel._failure
-
-    def opening(channel: Channel, method: str, metadata: Any, *callbacks: Any) -> Any:
-        streams.append((trace.get_current_span(), dict(metadata)["traceparent"]))
-        return open_stream(channel, method, metadata, *callbacks)
-
-    monkeypatch.setattr(Channel, "open_stream", opening)
-    monkeypatch.setattr(Channel, "_failure", lambda channel, rpc: failures.append(rpc) or failure(channel, rpc))
+def test_rotations_are_no_errors_and_renewals_have_no_span(name, recorded, pipeline) -> None:
     with (
         start_claimlock(flags=["--max-stream-duration", "1s"]) as service,
         Claimlock(service.endpoint, pipeline=pipeline, traceparent=GIVEN) as client,
         tracer.start_as_current_span("request"),
         client.lock(name, end_on_close=True, lock_delay=5),
+        pytest.raises(LockHeld),
     ):
-        with pytest.raises(LockHeld):
-            client.lock(name, wait=3)
-        assert not failures
-    assert len(streams) > 2
-    assert set(streams) == {(trace.INVALID_SPAN, GIVEN)}
+        client.lock(name, wait=3)
+    assert len(recorded("")) > 4
+    assert {(it.attributes["rpc.method"], it.status.is_ok) for it in recorded("")} == {
+        ("AcquireLock", True),
+        ("ReleaseLock", True),
+    }
 
 
-@pytest.fixture
-def recorded(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], Any]]:
-    """Returns the client's spans so far."""
-    exporter, provider = InMemorySpanExporter(), TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)
-    # A single worker runs in order, so a later job sees every span.
-    with concurrent.futures.ThreadPoolExecutor(1) as executor:
-        monkeypatch.setattr(runtime.current().loop, "run_in_executor", lambda _, *job: executor.submit(*job))
-        yield lambda: executor.submit(exporter.get_finished_spans).result()
+@pytest.mark.parametrize(("first", "forks"), [("pass", False), ("client.lock(name).release()", False), ("pass", True)])
+def test_last_spans_are_exported_at_exit(claimlock_service, name, first, forks) -> None:
+    """The client's thread lags behind, and belongs to no request although threads are instrumented."""
+    program = f"""
+        from opentelemetry import trace
+        from opentelemetry.instrumentation.threading import ThreadingInstrumentor
+        from opentelemetry.sdk.trace import TracerProvider, export
+        class Slow(export.BatchSpanProcessor):
+            def on_start(self, span, parent_context):
+                assert trace.get_current_span() is trace.INVALID_SPAN
+                time.sleep(0.1)
+        ThreadingInstrumentor().instrument()
+        client = Claimlock(endpoint)
+        {first}
+        trace.set_tracer_provider(provider := TracerProvider())
+        provider.add_span_processor(Slow(export.ConsoleSpanExporter(formatter=lambda span: span.name + " ")))
+        with trace.get_tracer("test").start_as_current_span("script"):
+            client.lock(name).release()
+            if {forks}:
+                ended(child) if (child := os.fork()) else client.lock(name).release()
+        """
+    names = [span.split("/")[-1] for span in run(claimlock_service, name, program).split()]
+    assert sorted(names) == sorted(["script", "AcquireLock", "ReleaseLock"] * (1 + forks))
+
+
+def test_blocked_handler_delays_nothing(claimlock_service, claimlock_client, name, provider, caplog) -> None:
+    """Records beyond the queue's capacity are dropped, and counted."""
+    resume, client = threading.Event(), claimlock_client.as_async()
+
+    async def make_spans() -> None:
+        for _ in range(90):
+            await asyncio.gather(*(client.leader(name) for _ in range(100)))
+
+    with claimlock_client.lock(name, lease=3) as lock, tracer.start_as_current_span("caller"):
+        caplog.handler.addFilter(block := lambda _: resume.wait(60))
+        # Each dropped handle is reported by the thread that also logs its error.
+        for number in range(2):
+            lost = claimlock_client.lock(f"{name}-{number}").lost
+            assert lost.wait(10)
+        asyncio.run(make_spans())
+        assert not lock.lost.wait(3)
+        resume.set()
+        caplog.handler.removeFilter(block)
+        eventually(lambda: claimlock_client.leader(name) and "or an exporter is too slow" in caplog.text)
+    assert {(it.name, it.levelno) for it in caplog.records} == {
+        ("claimlock", logging.ERROR),
+        ("claimlock", logging.WARNING),
+    }
 
 
 @pytest.mark.parametrize("is_own", [True, False])
-def test_completion_is_a_loss_only_if_by_another(claimlock_client, name, recorded, monkeypatch, is_own) -> None:
-    connection = claimlock_client._core.connection()
-    call = connection.call
-
-    async def late(*args: Any, **options: Any) -> Any:
-        response = await call(*args, **options)
-        await claim._claim.loss.wait_async()
-        return response
-
-    with tracer.start_as_current_span("holder"):
-        claim = claimlock_client.begin(Request(name, on_lease_over="take_over")).claim
-    if is_own:
-        monkeypatch.setattr(connection, "call", late)
-        claim.complete()
-    else:
-        claimlock_client.complete(pb.CompleteRequest(key=name, claim_token=claim.token))
-    assert claim.lost.wait(20)
-    assert [span.attributes["claimlock.loss_reason"] for span in recorded()] == ([] if is_own else ["completed"])
+def test_completion_is_a_loss_only_if_by_another(claimlock_client, claimlock_proxy, name, recorded, is_own) -> None:
+    with Claimlock(claimlock_proxy.endpoint) as client:
+        with tracer.start_as_current_span("holder"):
+            claim = client.begin(Request(name, lease=3, on_lease_over="take_over")).claim
+        if is_own:
+            # A renewal sees the completion while its response is delayed.
+            claimlock_proxy.hold_replies()
+            threading.Timer(1.5, claimlock_proxy.pass_on).start()
+            claim.complete()
+        else:
+            claimlock_client.complete(pb.CompleteRequest(key=name, claim_token=claim.token))
+            eventually(lambda: recorded("lease lost"))
+    assert [it.attributes["claimlock.loss_reason"] for it in recorded("lease")] == ([] if is_own else ["completed"])
 
 
 @pytest.mark.parametrize(
@@ -202,7 +243,7 @@ def test_loss_span(claimlock_service, claimlock_proxy, name, recorded, end, opti
     with client, tracer.start_as_current_span("another request"), contextlib.suppress(LeaseLost):
         for action in end.split(", "):
             actions[action]()
-    spans = recorded()
+    spans = recorded("lease lost")
     common = {"error.type": "lease_lost", "claimlock.outcome": "lost", "claimlock.fencing_token": lock.fencing_token}
     assert [span.attributes for span in spans] == [common | {"claimlock.loss_reason": each} for each in reasons]
     for span in spans:
