@@ -11,6 +11,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 const DOMAIN: &str = "claimlock";
 const TOO_LARGE: &str = "TOO_LARGE";
+pub(crate) const UNKNOWN_OUTCOME: &str = "UNKNOWN_OUTCOME";
 const OVERLOADED: &str = "OVERLOADED";
 const SHED: &str =
     "server overloaded: the client's concurrency limit was reached; the request was not sent";
@@ -128,7 +129,7 @@ impl Failure {
         let message =
             format!("unknown outcome in {call} response; the client may be older than the server");
         Self {
-            reason: "UNKNOWN_OUTCOME".to_owned(),
+            reason: UNKNOWN_OUTCOME.to_owned(),
             ..Self::from(Status::internal(message))
         }
     }
@@ -136,7 +137,7 @@ impl Failure {
     /// A request that exceeds the client's message size limit.
     pub(crate) fn too_large(size: usize) -> Self {
         let details = ErrorDetails::with_error_info(TOO_LARGE, DOMAIN, []);
-        let message = format!("request too large: {size} bytes");
+        let message = format!("request too large: {size} bytes; store a reference instead");
         Self::from(Status::with_error_details(
             Code::InvalidArgument,
             message,
@@ -202,6 +203,7 @@ impl From<Status> for Failure {
         let details = status.get_error_details();
         let reason = details
             .error_info()
+            .filter(|info| info.domain == DOMAIN)
             .map_or_else(String::new, |info| info.reason.clone());
         let retry_after = details.retry_info().and_then(|retry| retry.retry_delay);
         let kind = kind(&status, &reason);
@@ -329,7 +331,8 @@ mod tests {
     fn only_server_quota_errors_are_definite() {
         let details = ErrorDetails::with_error_info(QUOTA_EXCEEDED, DOMAIN, []);
         let of_service = Status::with_error_details(Code::ResourceExhausted, "over it", details);
-        let of_others = Status::resource_exhausted("too many calls");
+        let details = ErrorDetails::with_error_info(QUOTA_EXCEEDED, "proxy.example", []);
+        let of_others = Status::with_error_details(Code::ResourceExhausted, "over it", details);
         let mut cut = Status::resource_exhausted("h2 protocol error");
         cut.set_source(Arc::new(std::io::Error::other("too_many_pings")));
         let actual = [of_service, of_others, cut].map(|status| {

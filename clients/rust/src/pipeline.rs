@@ -6,7 +6,7 @@
 //! broken connection.
 
 use crate::credential::{CallMetadata, TraceHeaders};
-use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
+use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind, UNKNOWN_OUTCOME};
 use crate::proto::coordination_service_client::CoordinationServiceClient;
 use crate::proto::pipeline_request::Call;
 use crate::proto::pipeline_response::Result as Outcome;
@@ -364,6 +364,7 @@ fn unknown_outcome() -> CallError {
     CallError {
         code: Code::Internal.into(),
         message: "unknown outcome in Pipeline response".to_owned(),
+        reason: UNKNOWN_OUTCOME.to_owned(),
         ..CallError::default()
     }
 }

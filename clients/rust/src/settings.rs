@@ -74,7 +74,7 @@ impl Settings {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadSettings {
-    /// Not `http://host:port` or `https://host:port`, or a list that mixes them.
+    /// Not `http://host:port` or `https://host:port`, or a list that mixes them. Omits any password.
     #[error(
         "invalid endpoint {0:?}: expected a URL like http://127.0.0.1:7420 or https://host:port, or several with the same scheme, separated by commas"
     )]
@@ -88,8 +88,8 @@ pub enum BadSettings {
     /// Both `credential` and `credential_file` are set.
     #[error("both a credential and a credential file are set; use only one")]
     TwoCredentials,
-    /// The credential file or one of the [`TlsFiles`](crate::TlsFiles) is unreadable or empty.
-    #[error("cannot read credential file {path}: {why}", path = .0.display(), why = .1)]
+    /// The credential file or one of the [`TlsFiles`](crate::TlsFiles) is unreadable or invalid.
+    #[error("cannot read credential or TLS file {path}: {why}", path = .0.display(), why = .1)]
     CredentialFile(PathBuf, #[source] std::io::Error),
     /// A credential or certificate is set, but an endpoint on another host does not use TLS.
     #[error(

@@ -40,6 +40,8 @@ fn cause(pem: &[u8], error: &Error) -> &'static str {
         "; the file contains a password-protected key, which `openssl pkey` can decrypt"
     } else if !matches!(error, Error::NoItemsFound) {
         "; a PEM block is truncated or malformed"
+    } else if text.contains("BEGIN TRUSTED CERTIFICATE") {
+        "; the file has OpenSSL's trust format, which `openssl x509` can convert"
     } else if text.contains("PRIVATE KEY-----") {
         "; the file contains a key"
     } else if text.contains("CERTIFICATE-----") {
@@ -61,6 +63,7 @@ mod tests {
             (vec![0x30, 0x82, 1, 2], "DER"),
             (block("ENCRYPTED PRIVATE KEY").into(), "password-protected"),
             (block("PRIVATE KEY")[..32].into(), "truncated"),
+            (block("TRUSTED CERTIFICATE").into(), "trust format"),
             (block("CERTIFICATE").into(), "contains a certificate"),
         ] {
             let error = decode(&file).and_then(|pem| private_key(&pem)).unwrap_err();

@@ -5,6 +5,7 @@ use super::sender::SendError;
 use crate::failure::PROXY_ERROR;
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::BodyExt as _;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -19,6 +20,14 @@ const USER_AGENT: &str = concat!("claimlock-rust/", env!("CARGO_PKG_VERSION"));
 const RETRYABLE_HTTP_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 /// A call opens its connection or stream within this time of starting.
 const OPENING_TIME: Duration = Duration::from_millis(100);
+/// A connection gets this long for its first response. Otherwise a client whose calls time out
+/// sooner than a handshake takes would never connect.
+const FIRST_RESPONSE_TIME: Duration = Duration::from_secs(2);
+/// A connection to a proxy that reports an outage is replaced, but not before this age.
+const MIN_AGE: Duration = Duration::from_millis(500);
+/// After a burst, failed connections are replaced at this rate, however many calls are retrying.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+const RECONNECT_BURST: u32 = 10;
 
 /// Whether a connection or stream may have carried a call that started at `sent`. A later one is
 /// already a replacement.
@@ -42,6 +51,8 @@ struct State {
     current: Option<Connection>,
     /// The index of the address to try first, modulo their number. `None` until first use.
     next_address: Option<usize>,
+    /// Each connection that ends without a response adds `RECONNECT_INTERVAL`.
+    paced_until: Instant,
 }
 
 /// The result of a connection attempt, shared by all calls that wait for it.
@@ -58,6 +69,9 @@ impl State {
     fn discard_if(&mut self, condition: impl FnOnce(&mut Connection) -> bool) {
         if let Some(old) = self.current.take_if(condition) {
             self.next_address = old.address().or(self.next_address).map(|index| index + 1);
+            if !old.has_responded() {
+                self.paced_until = self.paced_until.max(Instant::now()) + RECONNECT_INTERVAL;
+            }
         }
     }
 }
@@ -65,6 +79,21 @@ impl State {
 impl Connection {
     fn address(&self) -> Option<usize> {
         Some(self.attempt.borrow().as_ref()?.as_ref().ok()?.address_index)
+    }
+
+    fn has_responded(&self) -> bool {
+        matches!(&*self.attempt.borrow(), Some(Ok(it)) if it.has_responded.load(Relaxed))
+    }
+
+    fn is(&self, connected: &Connected) -> bool {
+        let is_same = |it: &Connected| Arc::ptr_eq(&it.has_responded, &connected.has_responded);
+        matches!(&*self.attempt.borrow(), Some(Ok(it)) if is_same(it))
+    }
+
+    /// Whether it may be why a call sent at `sent` got no response.
+    fn is_suspect(&self, sent: Instant) -> bool {
+        was_open_at(self.opened, sent)
+            && (self.has_responded() || self.opened.elapsed() >= FIRST_RESPONSE_TIME)
     }
 
     fn is_usable(&self) -> bool {
@@ -83,6 +112,7 @@ impl Channel {
         let state = Mutex::new(State {
             current: None,
             next_address: None,
+            paced_until: Instant::now(),
         });
         Self(Arc::new(Inner {
             dialer,
@@ -94,7 +124,7 @@ impl Channel {
     /// Stops using the connection for new calls if it may have carried a call sent at `sent`.
     pub(crate) fn retire(&self, sent: Instant) {
         self.retire_primary(sent);
-        self.state().discard_if(|old| was_open_at(old.opened, sent));
+        self.state().discard_if(|old| old.is_suspect(sent));
     }
 
     /// Retires the primary connection if it has the same server. While idle it sends no pings, so
@@ -103,7 +133,7 @@ impl Channel {
         if let (Some(primary), Some(address)) = (&self.0.primary, self.address()) {
             primary
                 .state()
-                .discard_if(|old| old.address() == Some(address) && was_open_at(old.opened, sent));
+                .discard_if(|old| old.address() == Some(address) && old.is_suspect(sent));
         }
     }
 
@@ -125,7 +155,12 @@ impl Channel {
     fn attempt(&self) -> Attempt {
         let tls_generation = self.0.dialer.tls_generation();
         let mut state = self.state();
-        state.discard_if(|old| !old.is_usable() || old.tls_generation < tls_generation);
+        let paced_until = state.paced_until;
+        // Over the limit, calls fail at once with the last connection's error.
+        let may_reconnect = || paced_until < Instant::now() + RECONNECT_INTERVAL * RECONNECT_BURST;
+        state.discard_if(|old| {
+            (!old.is_usable() && may_reconnect()) || old.tls_generation < tls_generation
+        });
         let first = *state.next_address.get_or_insert_with(|| {
             let known = self.0.primary.as_ref().and_then(Self::address);
             known.unwrap_or_else(|| rand::random::<u16>().into())
@@ -157,11 +192,19 @@ impl Channel {
         let mut may_resend = true;
         loop {
             let connected = self.connected().await?;
-            let mut uri = connected.origin.into_parts();
+            let mut uri = connected.origin.clone().into_parts();
             uri.path_and_query = request.uri().path_and_query().cloned();
             *request.uri_mut() = Uri::from_parts(uri).map_err(transport_error)?;
             match connected.sender.send(request).await {
-                Ok(response) => return from_http(response),
+                Ok(response) => {
+                    connected.has_responded.store(true, Relaxed);
+                    if is_proxy_outage(&response) {
+                        self.state().discard_if(|old| {
+                            old.is(&connected) && old.opened.elapsed() >= MIN_AGE
+                        });
+                    }
+                    return from_http(response);
+                }
                 // hyper notices a GOAWAY only at the next request, which it returns unsent.
                 Err(SendError::Closed(Some(unsent))) if may_resend => request = *unsent,
                 // hyper's text for this varies with the timing.
@@ -172,6 +215,16 @@ impl Channel {
             }
             may_resend = false;
         }
+    }
+}
+
+/// Whether a proxy has no server to send the request to. A server's own errors have details, and it
+/// closes its connections itself when it loses a store.
+fn is_proxy_outage<B>(response: &Response<B>) -> bool {
+    let headers = response.headers();
+    match headers.get("grpc-status") {
+        Some(code) => code == "14" && !headers.contains_key("grpc-status-details-bin"),
+        None => matches!(response.status().as_u16(), 502..=504),
     }
 }
 
@@ -200,5 +253,51 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         Box::pin(self.clone().send(request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    /// Nothing can listen on its port.
+    fn channel() -> Channel {
+        let settings = crate::Settings {
+            endpoint: "http://127.0.0.1:0".to_owned(),
+            ..Default::default()
+        };
+        let dialer = Dialer::new(&settings, Default::default()).unwrap();
+        Channel::new(Arc::new(dialer), None)
+    }
+
+    /// Replaces the result of the current attempt.
+    fn set_attempt(channel: &Channel, attempt: Attempt) {
+        channel.attempt();
+        channel.state().current.as_mut().unwrap().attempt = attempt;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_timeouts_do_not_cancel_a_slow_handshake() {
+        let (channel, (_result, slow)) = (channel(), watch::channel(None));
+        set_attempt(&channel, slow.clone());
+        for is_kept in [true, false] {
+            channel.retire(Instant::now());
+            assert_eq!(channel.attempt().same_channel(&slow), is_kept);
+            advance(FIRST_RESPONSE_TIME).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reconnects_are_limited() {
+        let (_result, failed) = watch::channel(Some(Err(Status::unavailable("refused"))));
+        let (channel, mut reconnects) = (channel(), 0);
+        set_attempt(&channel, failed.clone());
+        for _ in 0..1000 {
+            reconnects += u32::from(!channel.attempt().same_channel(&failed));
+            set_attempt(&channel, failed.clone());
+            advance(RECONNECT_INTERVAL / 100).await;
+        }
+        assert_eq!(reconnects, RECONNECT_BURST + 10);
     }
 }

@@ -9,7 +9,8 @@ use http::Uri;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
@@ -22,6 +23,11 @@ const STAGGER: Duration = Duration::from_millis(250);
 /// How long the last address may stay silent before it is tried again on another socket. A load
 /// balancer, such as a Kubernetes Service, sends every packet of a socket to the same dead server.
 const REDIAL: Duration = Duration::from_millis(500);
+/// How long a lookup may take if the addresses of an earlier one can be used instead.
+const LOOKUP_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Addresses, each with the index of its endpoint.
+type Addresses = Vec<(usize, SocketAddr)>;
 
 /// The endpoints and TLS settings of a client.
 pub(crate) struct Dialer {
@@ -29,6 +35,7 @@ pub(crate) struct Dialer {
     endpoints: Vec<Uri>,
     name: String,
     tls: Option<Tls>,
+    last_resolved: Arc<Mutex<Option<Addresses>>>,
 }
 
 /// An open connection.
@@ -38,6 +45,7 @@ pub(super) struct Connected {
     pub(super) origin: Uri,
     /// The position of its address among those of all endpoints.
     pub(super) address_index: usize,
+    pub(super) has_responded: Arc<AtomicBool>,
 }
 
 impl Dialer {
@@ -49,7 +57,7 @@ impl Dialer {
         };
         let endpoints = endpoints.filter(is_valid);
         let endpoints =
-            endpoints.ok_or_else(|| BadSettings::Endpoint(settings.endpoint.clone()))?;
+            endpoints.ok_or_else(|| BadSettings::Endpoint(redacted(&settings.endpoint)))?;
         refuse_plaintext(&endpoints, settings, &files)?;
         let names: Vec<_> = endpoints.iter().map(Uri::to_string).collect();
         let names: Vec<_> = names.iter().map(|url| url.trim_end_matches('/')).collect();
@@ -57,6 +65,7 @@ impl Dialer {
             tls: (is_tls(&endpoints[0]).then(|| Tls::new(settings, files))).transpose()?,
             name: names.join(","),
             endpoints,
+            last_resolved: Arc::default(),
         })
     }
 
@@ -65,6 +74,7 @@ impl Dialer {
             endpoints: self.endpoints.clone(),
             name: self.name.clone(),
             tls: self.tls.as_ref().map(Tls::copy),
+            last_resolved: Arc::default(),
         }
     }
 
@@ -85,7 +95,9 @@ impl Dialer {
     /// Connects to the address at index `first`, or failing that to one of those after it.
     pub(super) async fn connect(&self, first: usize) -> Result<Connected, Status> {
         let connect = async {
-            let addresses = self.resolve().await?;
+            let addresses = self
+                .or_last_resolved(Self::resolve(self.endpoints.clone()))
+                .await?;
             let (address_index, stream) = connect_any(&addresses, first, Socket::connect).await?;
             let origin = self.endpoints[addresses[address_index].0].clone();
             let sender = match &self.tls {
@@ -96,6 +108,7 @@ impl Dialer {
                 sender,
                 origin,
                 address_index,
+                has_responded: Arc::default(),
             })
         };
         let timed_out = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "connect timed out"));
@@ -103,11 +116,32 @@ impl Dialer {
         result.unwrap_or_else(timed_out).map_err(transport_error)
     }
 
-    /// Returns at least one address, each with the index of its endpoint. They are sorted, because
-    /// DNS servers shuffle them.
-    async fn resolve(&self) -> io::Result<Vec<(usize, SocketAddr)>> {
+    /// Servers close old connections, so a DNS outage would otherwise become the client's outage.
+    async fn or_last_resolved(
+        &self,
+        lookup: impl Future<Output = io::Result<Addresses>> + Send + 'static,
+    ) -> io::Result<Addresses> {
+        let shared = self.last_resolved.clone();
+        let last = shared.lock().expect("mutex poisoned").clone();
+        // In its own task, so that a late result serves the next connection.
+        let lookup = tokio::spawn(async move {
+            let found = lookup.await?;
+            *shared.lock().expect("mutex poisoned") = Some(found.clone());
+            Ok(found)
+        });
+        let Some(last) = last else {
+            return lookup.await?;
+        };
+        match timeout(LOOKUP_PATIENCE, lookup).await {
+            Ok(Ok(Ok(found))) => Ok(found),
+            _ => Ok(last),
+        }
+    }
+
+    /// Returns at least one address. They are sorted, because DNS servers shuffle them.
+    async fn resolve(endpoints: Vec<Uri>) -> io::Result<Addresses> {
         let mut lookups = JoinSet::new();
-        for (index, endpoint) in self.endpoints.iter().enumerate() {
+        for (index, endpoint) in endpoints.iter().enumerate() {
             let default_port = if is_tls(endpoint) { 443 } else { 80 };
             let port = endpoint.port_u16().unwrap_or(default_port);
             let lookup = lookup_host((host(endpoint).to_owned(), port));
@@ -194,20 +228,24 @@ async fn connect_any<T: Send + 'static, F: Future<Output = io::Result<T>> + Send
 
 /// Parses a URL, and drops its user name, password and path.
 fn origin(url: &str) -> Option<Uri> {
-    let url: Uri = url.parse().ok()?;
-    let scheme = (url.scheme_str()).filter(|scheme| ["http", "https"].contains(scheme))?;
+    // A second "://" means that a comma is missing.
+    let (scheme, rest) = url.split_once("://").filter(|it| !it.1.contains("://"))?;
+    let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+    let url: Uri = format!("{scheme}://{authority}").parse().ok()?;
     let host = url.host().filter(|host| !host.is_empty())?;
-    let port = url
-        .authority()?
-        .as_str()
-        .rsplit('@')
-        .next()?
-        .strip_prefix(host)?;
     // `Uri` accepts a port that is not a 16-bit number, and then reports none.
-    if port.len() > 1 && url.port().is_none() {
-        return None;
-    }
-    format!("{scheme}://{host}{port}").parse().ok()
+    let has_bad_port = authority.strip_prefix(host)?.len() > 1 && url.port().is_none();
+    (matches!(url.scheme_str()?, "http" | "https") && !has_bad_port).then_some(url)
+}
+
+/// Hides whatever could be a password in an invalid endpoint, even if it contains a delimiter.
+fn redacted(text: &str) -> String {
+    let Some((secret, rest)) = text.rsplit_once('@') else {
+        return text.to_owned();
+    };
+    let mut schemes = ["http://", "https://"].into_iter();
+    let scheme = schemes.find(|it| secret.starts_with(it));
+    format!("{}***@{rest}", scheme.unwrap_or_default())
 }
 
 fn is_tls(endpoint: &Uri) -> bool {
@@ -243,19 +281,44 @@ mod tests {
     fn an_endpoint_is_a_list_of_urls_with_one_scheme() {
         for (endpoint, name) in [
             ("http://a", Some("http://a")),
-            ("http://user:secret@a:1/path", Some("http://a:1")),
+            ("http://user:s{cr@t@a:1/a path", Some("http://a:1")),
             (
                 " http://a:1, http://[::1]:2,",
                 Some("http://a:1,http://[::1]:2"),
             ),
             ("http://a:1,https://b:1", None),
             ("http://a:1,b:1", None),
-            ("http://a:74200", None),
+            ("http://user:secret@a:74200", None),
+            ("user:secret,@a", None),
+            ("http://a;http://b", None),
             ("ftp://a", None),
             (",", None),
         ] {
-            let dialer = dialer(endpoint).ok();
-            assert_eq!(dialer.as_ref().map(Dialer::name), name, "{endpoint}");
+            let dialer = dialer(endpoint);
+            assert_eq!(dialer.as_ref().ok().map(Dialer::name), name, "{endpoint}");
+            assert!(!format!("{:?}", dialer.err()).contains("secret"));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dns_outage_keeps_the_last_addresses() {
+        let dialer = dialer("http://a").unwrap();
+        // How many seconds a lookup takes, the port that it finds, and the port that is used.
+        for (seconds, found, used) in [
+            (0, None, None),
+            (2, Some(1), Some(1)),
+            (0, None, Some(1)),
+            (2, Some(2), Some(1)),
+            (2, None, Some(2)),
+            (0, Some(3), Some(3)),
+        ] {
+            let lookup = dialer.or_last_resolved(async move {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                let port = found.ok_or(io::ErrorKind::NotFound)?;
+                Ok(vec![(0, ([127, 0, 0, 1], port).into())])
+            });
+            assert_eq!(lookup.await.ok().map(|all| all[0].1.port()), used);
+            tokio::time::sleep(CONNECT_TIMEOUT).await;
         }
     }
 

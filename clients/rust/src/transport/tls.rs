@@ -2,13 +2,13 @@
 
 use crate::credential::RELOAD_INTERVAL;
 use crate::fork::Socket;
-use crate::internal::pem;
 use crate::internal::tls::{self, ServerVerifier};
+use crate::internal::{pem, text_file};
 use crate::{BadSettings, Settings};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -128,15 +128,14 @@ impl State {
 
 impl Pems {
     fn updated_from(mut self, files: &TlsFiles) -> Result<Self, BadSettings> {
-        let read = |path: &PathBuf| {
-            crate::internal::text_file::read(path)
-                .map_err(|error| BadSettings::CredentialFile(path.clone(), error))
-        };
         if let Some(ca) = &files.ca {
-            self.ca = Some(read(ca)?);
+            self.ca = Some(read(ca, pem::certificates)?);
         }
         if let Some((chain, key)) = &files.identity {
-            self.identity = Some((read(chain)?, read(key)?));
+            self.identity = Some((
+                read(chain, pem::certificates)?,
+                read(key, pem::private_key)?,
+            ));
         }
         Ok(self)
     }
@@ -170,5 +169,28 @@ impl Pems {
         }
         let unused = Endpoint::from_static("https://localhost");
         unused.tls_config(tls).map(drop)
+    }
+}
+
+/// Parses the file too, so that an error names it.
+fn read<T>(path: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<Vec<u8>, BadSettings> {
+    let text = text_file::read(path).and_then(|bytes| {
+        let text = pem::decode(&bytes).and_then(|text| parse(&text).and(Ok(text)));
+        text.map_err(io::Error::other)
+    });
+    text.map_err(|error| BadSettings::CredentialFile(path.to_owned(), error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_ca_file_fails_at_once() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+        let (ca, identity) = (Some(path.into()), None);
+        let error = Tls::new(&Settings::default(), TlsFiles { ca, identity }).err();
+        let error = error.expect("an error").to_string();
+        assert!(error.contains("Cargo.toml: no PEM certificate"), "{error}");
     }
 }
