@@ -14,7 +14,7 @@ from starlette.routing import Route
 from starlette.testclient import TestClient
 
 from claimlock import AsyncClaim, CallFailed, Claimlock, LeaseLost, Loss, LossReason, Request, outcome
-from claimlock._core.transport import failure
+from claimlock._core.failure import failure, interrupted
 from claimlock.asgi import IdempotencyMiddleware
 from claimlock.http import Event
 
@@ -58,17 +58,17 @@ def refusing(error: CallFailed) -> Service:
     return Service(begin)
 
 
-def gone() -> CallFailed:
-    return failure.failure("UNAVAILABLE", "it is gone", failure.Details("SEALING_KEY_GONE"), "http://host:1")
+def failed(kind: str, code: int, reason: str) -> CallFailed:
+    return failure(kind, code, "text", reason, retry_after=None, nothing_happened=False, violations=[])
 
 
 @pytest.mark.parametrize("fail_open", [False, True])
 @pytest.mark.parametrize(
     ("error", "status", "kind"),
     [
-        (failure.unknown_outcome("Claim"), 503, "unavailable"),
-        (gone(), 500, "misconfigured"),
-        (failure.shed(), 503, "unavailable"),
+        (failed("Defect", 13, "UNKNOWN_OUTCOME"), 503, "unavailable"),
+        (failed("SealingKeyGone", 14, "SEALING_KEY_GONE"), 500, "misconfigured"),
+        (failed("Unavailable", 14, "OVERLOADED"), 503, "unavailable"),
     ],
 )
 def test_non_grant_never_fails_open(error: CallFailed, status: int, kind: str, fail_open: bool) -> None:
@@ -99,7 +99,7 @@ def test_complete_retried_after_reclaim(claimlock_client: Claimlock, name: str) 
         raise LeaseLost("lost", loss=Loss(LossReason.NOT_FOUND))
 
     async def refuse(*_: Any, **__: Any) -> None:
-        raise failure.stream_is_down()
+        raise interrupted()
 
     async def begin(request: Request) -> Any:
         # The abandoned token is spent, so the second claim uses a new one.

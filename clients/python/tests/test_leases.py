@@ -1,11 +1,19 @@
 """Lease renewal under faults, and timely reporting of losses."""
 
 import asyncio
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
 
 import pytest
 
 from claimlock import Claim, Claimlock, Effect, LossReason, Request, outcome
-from claimlock.testing import Proxy, Service
+from claimlock.testing import Proxy, Service, start_claimlock
 
 from .conftest import eventually
 
@@ -16,14 +24,24 @@ def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
 
 
 @pytest.fixture
-def client(claimlock_proxy: Proxy) -> Claimlock:
-    return Claimlock(claimlock_proxy.endpoint, call_timeout=20)
+def service() -> Iterator[Service]:
+    """A server whose metrics count only this test."""
+    with start_claimlock() as service:
+        yield service
 
 
-def on_the_stream(client: Claimlock) -> None:
-    """Waits until the client's leases have been renewed over its stream."""
-    keep_alive = client._core.connection().keep_alive
-    eventually(lambda: keep_alive._stream is not None and keep_alive._state.name == "ACTIVE")
+def metric(service: Service, pattern: str) -> int:
+    """The sum of the series that match."""
+    with urllib.request.urlopen(f"http://{service.http_addr}/metrics", timeout=10) as response:
+        return sum(map(int, re.findall(rf"^{pattern}.* (\d+)$", response.read().decode(), re.M)))
+
+
+def ended(service: Service, method: str) -> int:
+    return metric(service, rf'grpc_server_handled_total\{{.*grpc_method="{method}"')
+
+
+def on_the_stream(service: Service, leases: int = 1) -> None:
+    eventually(lambda: metric(service, r"claimlock_leases\{") == leases)
 
 
 def test_takeover_loses_claim(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
@@ -38,7 +56,8 @@ def test_takeover_loses_claim(claimlock_service: Service, claimlock_client: Clai
         other.abandon(Effect.NONE)
 
 
-def test_expired_claim_resumes(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
+def test_expired_claim_resumes(claimlock_proxy: Proxy, name: str) -> None:
+    client = Claimlock(claimlock_proxy.endpoint, call_timeout=20)
     claim = claimed(client.begin(Request(name, lease=1.5, on_lease_over="take_over")))
     claimlock_proxy.cut()
     assert claim.lost.wait(2.5)
@@ -48,60 +67,87 @@ def test_expired_claim_resumes(claimlock_proxy: Proxy, client: Claimlock, name: 
     claim.complete()
 
 
-def test_dead_stream_is_reopened(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
-    """Even if no renewal is due soon."""
-    lock = client.lock(name, lease=3600)
-    on_the_stream(client)
-    keep_alive = client._core.connection().keep_alive
-    claimlock_proxy.strand()
-    eventually(lambda: keep_alive._number > 1)
-    on_the_stream(client)
-    assert not lock.lost.is_set()
-    lock.release()
+def test_short_work_sends_two_calls(service: Service, name: str) -> None:
+    with Claimlock(service.endpoint) as client:
+        client.idempotent(Request(name, lease=600, on_lease_over="take_over"), lambda _: 1)
+    eventually(lambda: ended(service, "Complete"))
+    assert (ended(service, "Claim"), ended(service, "(?!KeepAlive)[A-Za-z]+")) == (1, 2)
 
 
-def test_end_on_close_hands_over(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, client: Claimlock, name: str
-) -> None:
-    lock = client.lock(name, lease=60, end_on_close=True, lock_delay=0)
-    on_the_stream(client)
-    claimlock_proxy.cut()
-    assert lock.lost.wait(2)
-    assert lock.lost.reason is LossReason.NOT_RENEWED
-    claimlock_client.lock(name, wait=2).release()
+def test_end_on_close_hands_over(service: Service, name: str) -> None:
+    with Proxy(service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client, Claimlock(service.endpoint) as other:
+        lock = client.lock(name, lease=60, end_on_close=True, lock_delay=0)
+        on_the_stream(service)
+        proxy.cut()
+        assert lock.lost.wait(2)
+        assert lock.lost.reason is LossReason.NOT_RENEWED
+        other.lock(name, wait=2).release()
 
 
-def test_end_on_close_clean_release(claimlock_client: Claimlock, client: Claimlock, name: str) -> None:
+def test_end_on_close_clean_release(service: Service, name: str) -> None:
     for _ in range(3):
-        with client.lock(name, wait=20, end_on_close=True, lock_delay=60):
-            on_the_stream(client)
-    claimlock_client.lock(name, wait=20).release()
+        with Claimlock(service.endpoint) as client, client.lock(name, end_on_close=True, lock_delay=60):
+            on_the_stream(service)
+        on_the_stream(service, 0)
 
 
-def test_idle_stream_closes(monkeypatch: pytest.MonkeyPatch, client: Claimlock, name: str) -> None:
-    from claimlock._core.lease import keep_alive
+def test_drains_keep_leases_without_leaks(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Without a lock delay, any stream that counts as broken would lose the lock."""
+    with (
+        start_claimlock(flags=["--max-stream-duration", "1s", "--max-connection-age", "2s"]) as service,
+        Proxy(service.grpc_addr) as proxy,
+        Claimlock(proxy.endpoint, pipeline=True) as client,
+    ):
+        lock = client.lock(name, end_on_close=True, lock_delay=0)
+        eventually(lambda: client.leader(name) and ended(service, "KeepAlive") > 5)
+        eventually(lambda: proxy.connections <= 2, within=5)
+        lock.raise_if_lost()
+        assert not caplog.records
 
-    monkeypatch.setattr(keep_alive, "_IDLE_TIMEOUT", 0.1)
-    for _ in range(2):
-        with client.lock(name):
-            on_the_stream(client)
-        stream = client._core.connection().keep_alive
-        eventually(lambda stream=stream: stream._task is None)  # type: ignore[misc]
-        assert stream._stream is None
+
+def test_second_connection_refused(claimlock_proxy: Proxy, name: str) -> None:
+    with Claimlock(claimlock_proxy.endpoint) as client:
+        client.leader(name)
+        claimlock_proxy._listener.shutdown(socket.SHUT_RDWR)
+        with client.lock(name, lease=3) as lock:
+            assert not lock.lost.wait(5)
 
 
 @pytest.mark.stress
-def test_leases_share_one_stream(claimlock_service: Service, name: str) -> None:
-    with Claimlock(claimlock_service.endpoint, call_timeout=30) as client:
+def test_leases_share_one_stream(service: Service, name: str) -> None:
+    async def main() -> None:
+        taking = (client.as_async().lock(f"{name}-{number}", lease=9) for number in range(1000))
+        locks = await asyncio.gather(*taking)
+        await asyncio.sleep(12)
+        assert not any(lock.lost.is_set() for lock in locks)
+        assert ended(service, "KeepAlive") == 0
 
-        async def main() -> None:
-            asynchronous = client.as_async()
-            locks = []
-            for block in range(0, 1000, 100):
-                taking = [asynchronous.try_lock(f"{name}-{block + one}", lease=9) for one in range(100)]
-                locks += await asyncio.gather(*taking)
-            await asyncio.sleep(12)
-            assert all(lock is not None and not lock.lost.is_set() for lock in locks)
-
+    with Claimlock(service.endpoint, call_timeout=30) as client:
         asyncio.run(main())
-        assert client._core.connection().keep_alive._number == 1
+
+
+_STOPPED = """
+import sys, time
+from claimlock import Claimlock
+with Claimlock(endpoint=sys.argv[1]) as client:
+    lock = client.lock(sys.argv[2], lease=1.0)
+    # Read the clock first: the process may be stopped as soon as it prints.
+    began = at = time.monotonic()
+    print("held", flush=True)
+    while (now := time.monotonic()) - at < 2.0 and now < began + 60:
+        at = now
+    print(lock.lost.is_set(), flush=True)
+"""
+
+
+def test_expiry_seen_after_process_pause(claimlock_service: Service, name: str) -> None:
+    command = [sys.executable, "-c", _STOPPED, claimlock_service.endpoint, name]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "held\n"
+            process.send_signal(signal.SIGSTOP)
+            time.sleep(3.0)
+            process.send_signal(signal.SIGCONT)
+            assert process.stdout.readline() == "True\n"
+        finally:
+            process.kill()

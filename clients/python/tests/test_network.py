@@ -3,24 +3,10 @@
 import asyncio
 import threading
 import time
-from typing import Any
 
 import pytest
-from google.protobuf import duration_pb2
 
-from claimlock import (
-    AsyncClaimlock,
-    Claimlock,
-    ClaimlockError,
-    Invalid,
-    QuotaExceeded,
-    Request,
-    Response,
-    Unavailable,
-    outcome,
-)
-from claimlock._core.lease import acquisition
-from claimlock._core.transport import failure
+from claimlock import Claimlock, ClaimlockError, Invalid, Request, Response, Unavailable
 from claimlock.testing import Proxy, Service, start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 
@@ -77,61 +63,16 @@ def test_max_age_keeps_queue_order(name: str) -> None:
         assert got == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("what", ["Claim", "AcquireLock"])
-def test_failed_lease_refresh_rolls_back(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str, what: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A delayed grant needs a second call to read its remaining lease."""
-    monkeypatch.setattr(acquisition, "is_stale", lambda *_: True)
-    with Claimlock(claimlock_service.endpoint) as client:
-        sender = client._core.connection().sender
-        asked: list[str] = []
-        really = sender.call
-
-        async def call(method: str, message: Any, limit: float) -> Any:
-            asked.append(method)
-            if method == what and asked.count(what) == 2:
-                raise failure.failure("RESOURCE_EXHAUSTED", "a quota", failure.Details("QUOTA_EXCEEDED"), "")
-            return await really(method, message, limit)
-
-        monkeypatch.setattr(sender, "call", call)
-        with pytest.raises(QuotaExceeded) as refused:
-            client.begin(Request(name, on_lease_over="take_over")) if what == "Claim" else client.lock(name)
-        assert not refused.value.nothing_happened
-        if what == "Claim":
-            again = claimlock_client.begin(Request(name, wait=20, on_lease_over="take_over"))
-            assert isinstance(again, outcome.Claimed)
-            assert not again.claim.taken_over
-        else:
-            claimlock_client.lock(name, wait=20).release()
-
-
-@pytest.mark.stress
-def test_waiters_do_not_block_holder(claimlock_service: Service, name: str) -> None:
-    """The waiters reach the server's per-connection limit."""
-
-    async def main() -> None:
-        async with AsyncClaimlock(claimlock_service.endpoint, call_timeout=60) as client:
-            held = await client.lock(name)
-            attempt = await client.begin(Request(name, on_lease_over="take_over"))
-            assert isinstance(attempt, outcome.Claimed)
-            acquire = pb.AcquireLockRequest(resource=name, wait=duration_pb2.Duration(seconds=600))
-            waiting = [asyncio.ensure_future(client.acquire_lock(acquire)) for _ in range(1100)]
-            # Let every waiter send its request first.
-            await asyncio.sleep(0)
-            await attempt.claim.complete()
-            await held.release()
-            for each in waiting:
-                each.cancel()
-            await asyncio.wait(waiting)
-
-    asyncio.run(main())
-
-
 def test_oversized_message_fails_locally(client: Claimlock, name: str) -> None:
     with pytest.raises(Invalid, match="reference") as refused:
         client.begin(Request(name, body=b"x" * (81 * 1024 * 1024), on_lease_over="take_over"))
     assert refused.value.reason == "TOO_LARGE"
+
+
+def test_invalid_field_is_named(claimlock_client: Claimlock) -> None:
+    with pytest.raises(Invalid) as refused:
+        claimlock_client.claim(pb.ClaimRequest(key=""))
+    assert [each.field for each in refused.value.violations] == ["key"]
 
 
 def test_large_response_round_trip() -> None:

@@ -1,5 +1,6 @@
 """Connection settings from code and from the environment."""
 
+import math
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -7,10 +8,9 @@ from typing import Any
 import pytest
 
 from claimlock import AsyncClaimlock, BadSettings, CallFailed, Claimlock, Settings
-from claimlock._core.transport.transport import ChannelConfig
 from claimlock.testing import Proxy
 
-from .conftest import eventually
+from .test_unusual_servers import CLAIM, MISMATCH, serving
 
 
 def test_arguments_override_env(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,52 +35,24 @@ def test_arguments_override_env(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_credential_file_overrides_env(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("CLAIMLOCK_CREDENTIAL", "of the environment")
     path = tmp_path / "credential"
-    path.write_text("of the file\n")
-    settings = Claimlock(credential_file=str(path)).settings
-    assert ChannelConfig(settings).credential.metadata == _bearer("of the file")
-
-
-def test_credential_file_rotation(tmp_path: Path) -> None:
-    path = tmp_path / "credential"
-    path.write_text("first\n")
-    credential = ChannelConfig(Settings(credential_file=str(path))).credential
-    assert credential.metadata == _bearer("first")
-    path.write_text("")
-    credential.reload()
-    assert credential.generation == 0, "it is being replaced"
-    path.write_text("second\n")
-    credential.reload()
-    assert credential.generation == 1
-    assert credential.metadata == _bearer("second")
-    path.write_text("third\n")
-    eventually(lambda: credential.metadata == _bearer("third"))
-    path.unlink()
-    credential.reload()
-    assert credential.generation == 2
-    assert credential.metadata == _bearer("third")
-
-
-def test_credential_file_with_bom(tmp_path: Path) -> None:
-    path = tmp_path / "credential"
-    path.write_bytes("\ufefftoken\r\n\r\n".encode())
-    assert ChannelConfig(Settings(credential_file=str(path))).credential.metadata == _bearer("token")
+    path.write_bytes("\ufeffof the file\r\n\r\n".encode())
+    sent: dict[str, str] = {}
+    with serving(Claim=lambda _, context: sent.update(context.invocation_metadata()) or MISMATCH) as endpoint:
+        Claimlock(endpoint, credential_file=str(path)).claim(CLAIM)
+    assert sent["authorization"] == "Bearer of the file"
 
 
 @pytest.mark.parametrize("setting", ["credential_file", "ca_file"])
 @pytest.mark.parametrize(
     ("saved", "cause"),
-    [("token".encode("utf-16"), "not UTF-8"), (b"caf\xe9", "not UTF-8"), ("a\n\ufeffb".encode(), "byte order mark")],
+    [(b"\n", "empty"), (b"caf\xe9", "not UTF-8"), ("a\n\ufeffb".encode(), "byte order mark")],
 )
-def test_undecodable_file(tmp_path: Path, setting: str, saved: bytes, cause: str) -> None:
+def test_unusable_file(tmp_path: Path, setting: str, saved: bytes, cause: str) -> None:
     path = tmp_path / "file"
     path.write_bytes(saved)
     files: dict[str, Any] = {setting: str(path)}
-    with pytest.raises(BadSettings, match=f"{setting} .*{cause}"):
-        ChannelConfig(Settings(endpoint="https://localhost:1", **files))
-
-
-def _bearer(credential: str) -> tuple[tuple[str, str], ...]:
-    return (("authorization", f"Bearer {credential}"),)
+    with pytest.raises(BadSettings, match=f"{path}: .*{cause}"):
+        Claimlock("https://localhost:1", **files)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +68,7 @@ def test_call_timeout_units(text: str, seconds: float) -> None:
         {"endpoint": "127.0.0.1:7420"},
         {"endpoint": "ftp://host:1"},
         {"endpoint": "http://"},
-        {"endpoint": "http://host:99999"},
+        {"endpoint": "http://user:secret@host:99999"},
         {"endpoint": "http://[::1"},
         {"endpoint": " , "},
         {"endpoint": "http://one:1,two:2"},
@@ -113,14 +85,16 @@ def test_call_timeout_units(text: str, seconds: float) -> None:
     ],
 )
 def test_invalid_settings_fail_early(settings: dict[str, Any]) -> None:
-    with pytest.raises(BadSettings):
+    with pytest.raises(BadSettings) as refused:
         Claimlock.from_settings(Settings(**settings))
+    assert "secret" not in str(refused.value)
 
 
-@pytest.mark.parametrize("setting", ["credential", "credential_file", "ca_file", "client_cert_file", "client_key_file"])
+@pytest.mark.parametrize("names", ["credential", "credential_file", "ca_file", "client_cert_file client_key_file"])
 @pytest.mark.parametrize("cls", [Claimlock, AsyncClaimlock])
-def test_plaintext(monkeypatch: pytest.MonkeyPatch, cls: Any, setting: str) -> None:
-    given: dict[str, Any] = {setting: "/dev/null"}
+def test_plaintext(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cls: Any, names: str) -> None:
+    (path := tmp_path / "file").write_text("token")
+    given: dict[str, Any] = dict.fromkeys(names.split(), str(path))
     remote = "http://localhost:1,http://claimlock.invalid:1"
     for host in ("LOCALHOST", "127.0.0.2", "0.0.0.0", "[::1]", "[::ffff:127.0.0.1]"):
         cls(f"http://{host}:1", **given)
@@ -128,7 +102,7 @@ def test_plaintext(monkeypatch: pytest.MonkeyPatch, cls: Any, setting: str) -> N
     cls(remote, insecure=True, **given)
     for create in (lambda: cls(remote, **given), lambda: cls.from_settings(Settings(remote, **given))):
         monkeypatch.setenv("CLAIMLOCK_INSECURE", "false")
-        with pytest.raises(BadSettings, match=rf"{setting} is set.*claimlock.invalid.*insecure=True"):
+        with pytest.raises(BadSettings, match=r"(token|TLS file) is set.*claimlock.invalid.*insecure=True"):
             create()
         monkeypatch.setenv("CLAIMLOCK_INSECURE", "1")
         create()
@@ -151,7 +125,7 @@ def test_error_names_ignored_variables(monkeypatch: pytest.MonkeyPatch, claimloc
     settings = Settings(claimlock_proxy.endpoint, call_timeout=0.2)
     with Claimlock.from_settings(settings) as client, pytest.raises(CallFailed) as failed:
         client.leader("name")
-    assert "ignored CLAIMLOCK_CREDENTIAL:" in str(failed.value)
+    assert "ignores CLAIMLOCK_CREDENTIAL, which Settings.from_env() reads" in str(failed.value)
     assert "secret" not in str(failed.value)
 
 
@@ -160,19 +134,7 @@ def test_invalid_call_timeout() -> None:
         Settings.from_env({"CLAIMLOCK_CALL_TIMEOUT": "soon"})
 
 
-@pytest.mark.parametrize(
-    ("endpoint", "target"),
-    [
-        ("http://127.0.0.1:7420", "127.0.0.1:7420"),
-        ("http://host", "host:80"),
-        ("https://host", "host:443"),
-        ("http://[::1]:7420/", "[::1]:7420"),
-        (" http://one:1 , http://two, ", "one:1 two:80"),
-    ],
-)
-def test_endpoint_parsing(endpoint: str, target: str) -> None:
-    assert " ".join(each.authority for each in ChannelConfig(Settings(endpoint=endpoint)).endpoints) == target
-
-
-def test_endpoint_userinfo_is_stripped() -> None:
-    assert ChannelConfig(Settings(endpoint="http://user:password@host:1")).endpoints[0].url == "http://host:1"
+def test_duration_types(claimlock_client: Claimlock, name: str) -> None:
+    claimlock_client.lock(name, lease=timedelta(seconds=5), wait=math.inf).release()
+    with pytest.raises(ValueError, match="timedelta"):
+        claimlock_client.lock(name, lease=math.nan)

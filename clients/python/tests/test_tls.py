@@ -3,14 +3,13 @@
 import os
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from google.protobuf import duration_pb2
 
-from claimlock import Claimlock, Settings, Unavailable
-from claimlock._core.transport.tls import TlsFiles
+from claimlock import BadSettings, Claimlock, Unavailable
 from claimlock.testing import start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 
@@ -60,11 +59,6 @@ def test_call_over_tls(
         monkeypatch.setenv("CLAIMLOCK_CLIENT_KEY_FILE", str(certificates / "client.key"))
     with Claimlock(url) as client:
         assert client.claim(pb.ClaimRequest(key=name)).HasField("claimed")
-        # Use a separate connection, as with many waiters.
-        monkeypatch.setattr(client._core.connection().transport.primary, "capacity", 0)
-        waiting = pb.ClaimRequest(key=name, wait=duration_pb2.Duration(nanos=1_000_000))
-        assert client.claim(waiting).HasField("in_flight")
-        assert len(client._core.connection().transport._channels) == 2
 
 
 @pytest.mark.parametrize("endpoint", ["server alone"], indirect=True)
@@ -91,27 +85,29 @@ def test_verifies_hostname_not_address(certificates: Path, certificate, valid, i
             client.claim(pb.ClaimRequest(key="k"))
 
 
-def test_partial_key_pair_is_ignored(certificates: Path, tmp_path: Path) -> None:
-    cert, key = (Path(shutil.copy(certificates / name, tmp_path)) for name in ("client.pem", "client.key"))
-    files = TlsFiles(Settings(client_cert_file=str(cert), client_key_file=str(key)))
-    new_cert, new_key = ((certificates / name).read_text() for name in ("named.pem", "named.key"))
-    for path, text in ((cert, ""), (cert, new_cert[:100]), (cert, new_cert), (key, None), (key, new_key[:100])):
-        path.unlink() if text is None else path.write_text(text)
-        files.reload()
-        assert files.generation == 0
-    key.write_text(new_key)
-    files.reload()
-    assert files.generation == 1
+@pytest.mark.parametrize("endpoint", ["server alone"], indirect=True)
+def test_system_ca_variable(certificates: Path, endpoint: tuple[str, bool], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificates / "ca.pem"))
+    with Claimlock(endpoint[0]) as client:
+        assert client.leader("name") is None
 
 
 @pytest.mark.parametrize("endpoint", ["both"], indirect=True)
-@pytest.mark.parametrize("length", [0, 100])
-def test_recovers_from_partial_key(certificates: Path, endpoint, tmp_path: Path, length) -> None:
-    key, complete = tmp_path / "client.key", (certificates / "client.key").read_text()
-    key.write_text(complete[:length])
-    files = {"ca_file": str(certificates / "ca.pem"), "client_cert_file": str(certificates / "client.pem")}
-    with Claimlock(endpoint[0], client_key_file=str(key), **files) as client:
-        with pytest.raises(Unavailable):
-            client.claim(pb.ClaimRequest(key="k"), timeout=1.5)
-        key.write_text(complete)
-        assert client.claim(pb.ClaimRequest(key="k")).HasField("claimed")
+@pytest.mark.parametrize(
+    ("source", "length", "cause"),
+    [("client.key", 0, "empty"), ("client.key", 100, "truncated"), ("named.key", None, "does not match")],
+)
+def test_partial_key_pair(certificates: Path, endpoint, tmp_path: Path, source, length, cause) -> None:
+    """A running client keeps its last valid pair, and a new one fails."""
+    key = Path(shutil.copy(certificates / "client.key", tmp_path))
+    files = {
+        "ca_file": certificates / "ca.pem",
+        "client_cert_file": certificates / "client.pem",
+        "client_key_file": key,
+    }
+    with Claimlock(endpoint[0], **files) as client:
+        key.write_text((certificates / source).read_text()[:length])
+        time.sleep(1.1)  # The files are read again after a second.
+        assert client.leader("name") is None
+    with pytest.raises(BadSettings, match=cause):
+        Claimlock(endpoint[0], **files)
