@@ -21,6 +21,7 @@ python-environment:
 $(python-extension): Cargo.toml Cargo.lock $(shell find clients/python/Cargo.toml clients/python/native clients/rust -type f ! -name '*.md')
 	@$(needs) build
 	cargo rustc --locked --package claimlock-python $(if $(is-macos),-- -Clink-arg=-undefined -Clink-arg=dynamic_lookup)
+	@rm -f $(@D)/_native.*.so # that of `pip install --editable` would take precedence
 	install target/debug/lib_native.$(if $(is-macos),dylib,so) $@
 
 go-client:

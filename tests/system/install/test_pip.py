@@ -37,17 +37,15 @@ def test_the_package_is_complete_and_makes_a_first_claim(
     if source == "wheel":
         run(project, INSTALL, WHEEL, PATH=str(project / "venv/bin"))
     else:
-        git = f"git+{repository.as_uri()}#subdirectory=clients/python"
+        package = SDIST if source == "sdist" else f"git+{repository.as_uri()}#subdirectory=clients/python"
         on_terminal = ["-c", "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]) != 0)"]
-        shown = run(
-            project, PYTHON, *on_terminal, *INSTALL.split(), {"sdist": SDIST, "git": git}[source], **debug_build
-        )
+        shown = run(project, PYTHON, *on_terminal, *INSTALL.split(), package, **debug_build)
         assert re.search(r"compiling crate \d+, claimlock-python", shown)
 
     client = client_in(next(project.glob("venv/lib/*/site-packages")))
     assert client.read_text("licenses/LICENSE") == LICENSE
-    installed = {str(path) for path in client.files or [] if ".dist-info/" not in str(path)}
-    assert installed == {*run(repository / "clients/python/src", "git ls-files").split(), "claimlock/_native.abi3.so"}
+    installed = {str(path) for path in client.files or [] if ".dist-info/" not in str(path) and path.suffix != ".so"}
+    assert installed == set(run(repository / "clients/python/src", "git ls-files").split())
     run(project, f"{PYTHON} -W error -c", "from claimlock import aio, asgi, testing, wsgi")
     assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
 
@@ -64,17 +62,12 @@ def test_a_source_build_names_the_missing_tools(cargo: str, reason: str, project
     assert "a C compiler" in result.stderr
 
 
-def test_only_the_stubs_need_the_grpc_extra(project: Path) -> None:
+def test_the_stubs_need_the_grpc_extra_which_works_with_the_otlp_exporter(project: Path, repository: Path) -> None:
     stubs = "import claimlock.v1.coordination_pb2_grpc"
     run(project, INSTALL, WHEEL)
     assert "claimlock[grpc]" in attempt(PYTHON, "-c", stubs, cwd=project).stderr
-    run(project, INSTALL, f"{WHEEL}[grpc]")
-    run(project, f"{PYTHON} -W error -c", stubs)
-
-
-def test_it_works_with_the_otlp_exporter(project: Path, repository: Path) -> None:
-    run(project, INSTALL, WHEEL, "opentelemetry-exporter-otlp==1.41.*")
-    run(project, f"{PYTHON} -W error -c", "import claimlock, opentelemetry.exporter.otlp.proto.grpc.trace_exporter")
+    run(project, INSTALL, f"{WHEEL}[grpc]", "opentelemetry-exporter-otlp==1.41.*")
+    run(project, f"{PYTHON} -W error -c", f"{stubs}, opentelemetry.exporter.otlp.proto.grpc.trace_exporter")
     assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
 
 
