@@ -11,9 +11,7 @@ typescript-client:
 	cd clients/typescript && npm run --silent build
 
 python-extension := clients/python/src/claimlock/_native.abi3.so
-python-client: python-environment $(python-extension)
-
-python-environment:
+python-client: $(python-extension)
 	@$(needs) build python
 	@scripts/python-needs.sh
 

@@ -16,7 +16,7 @@ if [[ ${2:-} == --check ]]; then
 fi
 
 minimum_version() {
-    sed -n "s/^ *\"$1>=\([0-9.]*\).*/\1/p" "$folder/pyproject.toml"
+    sed -n "s/.*\"$1>=\([0-9.]*\).*/\1/p" "$folder/pyproject.toml"
 }
 
 case $client in

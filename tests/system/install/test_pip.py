@@ -50,9 +50,7 @@ def test_the_package_is_complete_and_makes_a_first_claim(
     assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
 
 
-@pytest.mark.parametrize(
-    ("cargo", "reason"), [("exit 1", "no working cargo is on PATH"), ("echo cargo 1.99.0", "cargo is 1.99.0")]
-)
+@pytest.mark.parametrize(("cargo", "reason"), [("exit 1", "no working cargo"), ("echo 1.99.0", "cargo is 1.99.0")])
 def test_a_source_build_names_the_missing_tools(cargo: str, reason: str, project: Path) -> None:
     (project / "cargo").write_text(f"#!/bin/sh\n{cargo}\n")
     (project / "cargo").chmod(0o755)
