@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import atexit
 import os
 import random
 import re
@@ -142,14 +143,14 @@ signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the applica
 warnings.filterwarnings("ignore", category=FutureWarning, module="google.protobuf")
 # A JSON waiter needs a connection of its own.
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-results = {}
+results: dict[tuple[str, str], list[Cost]] = {}
+atexit.register(report, results)  # also after an interrupt
 cases = [(name, each) for name in options.features for each in options.interfaces]
 cases = [(name, each) for name, each in cases if each in FEATURES[name].interfaces]
 for name, interface in cases:
-    print(name, interface, file=sys.stderr)
     try:
         results[name, interface] = asyncio.run(measure(FEATURES[name], interface))
+        print(name, interface, *(f"{p:.1f}" for cost in results[name, interface] for p in cost), file=sys.stderr)
     except Exception as error:
         print(f"FAILED: {name} {interface}: {error!r:.500}", flush=True)
-report(results)
 sys.exit(len(results) < len(cases))

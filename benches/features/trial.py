@@ -74,9 +74,10 @@ class Trial:
     @contextmanager
     def timed(self, units: float) -> Iterator[None]:
         def read() -> list[float]:
-            server, redis = cpu_seconds(self.server_pids[:1]), cpu_seconds(self.server_pids[1:])
-            return [time.perf_counter(), self.interface.cpu(), server, redis]
+            server, *redis = self.server_pids
+            return [time.perf_counter(), self.interface.cpu(), cpu_seconds([server]), cpu_seconds(redis)]
 
         before = read()
         yield
-        self.costs.append(Cost(*((end - start) / units * 1e6 for start, end in zip(before, read(), strict=True))))
+        used = [(end - start) / units * 1e6 for start, end in zip(before, read(), strict=True)]
+        self.costs.append(Cost(*(max(part, 0.1) for part in used)))  # An idle application may use no CPU at all.
