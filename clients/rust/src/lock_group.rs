@@ -1,4 +1,6 @@
-//! Holding several locks. Every client acquires them in byte order, so groups cannot deadlock.
+//! Holding several locks. Every client waits for them in byte order, so groups cannot deadlock.
+
+mod batch;
 
 use crate::Client;
 use crate::escape::escaped;
@@ -8,11 +10,15 @@ use crate::internal::resource_name;
 use crate::lease::MIN_RENEWAL_INTERVAL;
 use crate::lease_events::Loss;
 use crate::lock::{Acquisition, Lock, LockError};
-use futures_util::future::{join_all, select_all};
+use batch::Batches;
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all, poll_fn, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::pin::pin;
 use std::sync::OnceLock;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -46,12 +52,14 @@ impl Client {
             cause: LockError::NotStarted(failure),
         })?;
         let slots = Vec::from_iter(locks.iter().map(|_| OnceLock::new()));
-        let result = self.acquire_each(&locks, &slots, wait).await;
+        let mut batches = Batches::new(self, &locks);
+        let result = self.acquire_each(&locks, &slots, &mut batches, wait).await;
         let held = Vec::from_iter(slots.into_iter().filter_map(OnceLock::into_inner));
         match result {
             Ok(()) => Ok(LockGroup::new(held)),
             Err((index, cause)) => {
-                join_all(held.into_iter().map(HeldLock::send_release)).await;
+                let releases = join_all(held.into_iter().map(HeldLock::send_release));
+                let _ = join(releases, batches.roll_back()).await;
                 let resource = locks[index].name.clone();
                 Err(GroupError { resource, cause })
             }
@@ -63,21 +71,30 @@ impl Client {
         &self,
         locks: &[&Lock],
         slots: &[OnceLock<HeldLock>],
+        batches: &mut Batches<'_>,
         wait: Duration,
     ) -> Result<(), (usize, LockError)> {
         let (started, mut losses) = (Instant::now(), FuturesUnordered::new());
         for (index, &lock) in locks.iter().enumerate() {
-            let lock = lock.clone().wait(wait.saturating_sub(started.elapsed()));
+            let acquiring = async {
+                if let Some(held) = batches.next(index, started.elapsed() < wait).await? {
+                    return Ok(Acquisition::Acquired(held));
+                }
+                let lock = lock.clone().wait(wait.saturating_sub(started.elapsed()));
+                self.acquire(&lock)
+                    .await
+                    .map_err(|failure| (index, failure))
+            };
             let acquisition = tokio::select! {
                 biased;
                 Some(error) = losses.next() => return Err(error),
-                acquisition = self.acquire(&lock) => acquisition,
+                acquisition = acquiring => acquisition,
             };
             let held = match acquisition {
                 Ok(Acquisition::Acquired(held)) => slots[index].get_or_init(|| held),
                 Ok(Acquisition::Held(by)) => return Err((index, LockError::Held(by))),
                 Ok(Acquisition::Lost(loss)) => return Err((index, LockError::Lost(loss))),
-                Err(failure) => return Err((index, LockError::NotStarted(failure))),
+                Err((index, failure)) => return Err((index, LockError::NotStarted(failure))),
             };
             losses.push(async move { (index, LockError::Lost(keep_until_lost(held).await)) });
         }
@@ -147,10 +164,10 @@ pub struct LockGroup {
 impl LockGroup {
     fn new(locks: Vec<HeldLock>) -> Self {
         let (sender, first_loss) = watch::channel(None);
-        let lost = any_lost(&locks);
+        let mut losses = FuturesUnordered::from_iter(locks.iter().map(HeldLock::lost_owned));
         let renewals = Vec::from_iter(locks.iter().filter_map(HeldLock::renewal_token));
         let monitor = tokio::spawn(async move {
-            sender.send_replace(Some(lost.await));
+            sender.send_replace(losses.next().await);
             for renewal in renewals {
                 renewal.cancel();
             }
@@ -166,8 +183,10 @@ impl LockGroup {
     #[must_use]
     pub fn fencing_token(&self, resource: &str) -> Option<i64> {
         let resource = resource_name(resource);
-        let lock = self.locks.iter().find(|lock| lock.resource() == resource);
-        lock.map(HeldLock::fencing_token)
+        let index = self
+            .locks
+            .binary_search_by_key(&&*resource, HeldLock::resource);
+        Some(self.locks[index.ok()?].fencing_token())
     }
 
     /// The first loss, if any lock has been lost.
@@ -182,10 +201,18 @@ impl LockGroup {
         let (mut first, lost) = (self.first_loss.clone(), any_lost(&self.locks));
         let first = async move { first.wait_for(Option::is_some).await.ok()?.clone() };
         async move {
-            tokio::select! {
-                biased;
-                Some(loss) = first => loss,
-                loss = lost => loss,
+            let (mut first, mut lost) = (pin!(first), pin!(lost));
+            // Each poll checks every lease against the clock. Only the monitor wakes this task,
+            // because a wake-up for each renewal would take quadratic time.
+            let found = poll_fn(|context| match first.poll_unpin(context) {
+                Poll::Pending => (&mut lost)
+                    .now_or_never()
+                    .map_or(Poll::Pending, |loss| Poll::Ready(Some(loss))),
+                ready => ready,
+            });
+            match found.await {
+                Some(loss) => loss,
+                None => lost.await,
             }
         }
     }
