@@ -80,3 +80,82 @@
     - {do: lost, with: {of: g}, ok: {reason: FORCED}}
     - {do: release, with: {of: g}, ok: {outcome: lost, reason: FORCED}}
     - {direct: GetLock, with: {resource: a}, ok: {lock: {freeIn: {$above: 0}}}}
+
+# A group of over 16 that may wait is acquired in batches. The order of 20 is r1, r10 to r19, r2, r20, r3 to r9.
+
+- name: batch conflict lets an opposed group pass
+  alsoOnQuorum: true
+  steps:
+    - {direct: AcquireLock, with: {resource: r2, lockToken: somebody-elses-1, lease: 50s}, ok: {acquired: {$present: true}}}
+    - {do: lockAll, with: {as: g, resources: {$resources: 20}, lockDelayMs: 25000, waitMs: 60000}, started: g}
+    - {direct: GetLock, with: {resource: r2}, eventually: {lock: {queueLength: 1}}}
+    - {direct: GetLock, with: {resource: r19}, ok: {lock: {holders: [{fencingToken: {$save: kept}}]}}}
+    - {direct: ListLocks, ok: {locks: {$length: 12}}}
+    - do: lockAll
+      with: {as: h, waitMs: 5000, resources: [
+        {resource: z}, {resource: xx}, {resource: x}, {resource: w}, {resource: v}, {resource: u}, {resource: t}, {resource: s},
+        {resource: r9}, {resource: r8}, {resource: r7}, {resource: r6}, {resource: r5}, {resource: r4}, {resource: r3},
+        {resource: r20}, {resource: q}]}
+      ok: {outcome: acquired}
+    - {direct: ReleaseLock, with: {resource: r2, lockToken: somebody-elses-1}, ok: {released: {$present: true}}}
+    - {direct: GetLock, with: {resource: r20}, eventually: {lock: {queueLength: 1}}}
+    - {do: release, with: {of: h}, ok: {outcome: released}}
+    - {await: g, ok: {outcome: acquired, fencingTokens: {r19: "${kept}", r9: {$save: last}}}, within: 10000}
+    - {direct: GetLock, with: {resource: r9}, ok: {lock: {holders: [{fencingToken: "${last}"}]}}}
+    - {do: release, with: {of: g}, ok: {outcome: released}}
+    - {direct: ListLocks, ok: {locks: []}}
+
+# A token that was granted but not released would block the group itself.
+- name: batch survives lost responses
+  steps:
+    - {do: lockAll, with: {as: g, resources: {$resources: 400}, leaseMs: 300000, waitMs: 120000}, started: g}
+    - {direct: GetLock, with: {resource: r10}, eventually: {lock: {holders: {$length: 1}}}}
+    - network: swallow-replies
+    - pass: 300
+    - network: cut
+    - network: pass
+    - {await: g, ok: {outcome: acquired}, within: 150000}
+    - {do: release, with: {of: g}, ok: {outcome: released}}
+    - {direct: ListLocks, ok: {locks: []}}
+
+- name: batch stays within quotas
+  deployment: {front: tcp, serverEnv: {CLAIMLOCK_CALLS_IN_FLIGHT: "1", CLAIMLOCK_CALLS_PER_SECOND: "50", CLAIMLOCK_CALLS_BURST: "5"}}
+  steps: [{do: lockAll, with: {as: g, resources: {$resources: 40}, waitMs: 1000}, ok: {outcome: acquired}}]
+
+- name: batch overload is not reported
+  standIn:
+    AcquireLock:
+      - &granted {response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 300s}}}
+      - status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}
+      - *granted
+    ReleaseLock: [response: {lost: {reason: LOSS_REASON_NOT_FOUND}}]
+    RenewLock: [response: {renewed: {leaseLeft: 300s}}]
+  steps:
+    - {do: lockAll, with: &seventeen {as: g, resources: {$resources: 17}, leaseMs: 300000, renew: false, waitMs: 5000}, ok: {outcome: acquired}}
+
+- name: batch with unconfirmed release fails
+  callTimeout: 1
+  standIn:
+    AcquireLock: [*granted, &refused {response: {held: {}}}]
+    ReleaseLock: [status: {code: UNAVAILABLE, reason: STORE_UNAVAILABLE}]
+  steps:
+    - {do: lockAll, with: *seventeen, error: {kind: UNAVAILABLE, reason: STORE_UNAVAILABLE}}
+    - {asked: AcquireLock, times: 17}
+
+- name: batch of 64 is released if cancelled
+  callTimeout: 4.9
+  standIn:
+    AcquireLock: [*granted, silence]
+    ReleaseLock: &released [response: {released: {}}]
+  steps:
+    - {do: lockAll, with: {as: g, resources: {$resources: 100}, leaseMs: 300000, waitMs: 60000}, started: g}
+    - {asked: AcquireLock, times: 65, each: {request: {defaultLockDelay: 5s, holder: {$contains: " pid "}}}}
+    - {do: cancel, with: {call: g}, ok: {}}
+    - {await: g, error: {kind: CANCELLED}}
+    - {asked: ReleaseLock, times: 65}
+
+- name: batch needs a wait
+  standIn: {AcquireLock: [*granted, *refused], ReleaseLock: *released}
+  steps:
+    - {do: lockAll, with: {as: g, resources: {$resources: 17}}, ok: {outcome: held, resource: r10}}
+    - {asked: AcquireLock, times: 2}
