@@ -228,6 +228,7 @@ impl Client {
     }
 
     /// Returns a clone that makes one attempt at each call, for example to probe the server.
+    /// Background renewals are still retried.
     #[must_use]
     pub fn without_retries(&self) -> Self {
         Self {
@@ -295,6 +296,7 @@ impl Client {
         Self {
             request_trace: TraceHeaders::default(),
             trace_context: None,
+            retries: true,
             ..self.clone()
         }
     }

@@ -147,6 +147,25 @@ impl Lock {
         self
     }
 
+    /// The request to send, with the defaults and no wait.
+    pub(crate) fn request_from(&self, client: &Client) -> proto::AcquireLockRequest {
+        let mut message = self.message.clone();
+        message.wait = None;
+        if message.holder.is_empty() {
+            message.holder = crate::internal::default_holder();
+        }
+        if message.lock_delay.is_none() && !self.hold.is_fixed {
+            message.default_lock_delay = Some(time::to_wire(match self.hold.end_on_close {
+                true => END_ON_CLOSE_LOCK_DELAY,
+                false => DEFAULT_LOCK_DELAY,
+            }));
+        }
+        if message.lock_token.is_empty() {
+            message.lock_token = client.new_token();
+        }
+        message
+    }
+
     /// Whether both would acquire the same lock in the same way.
     pub(crate) fn is_repeat_of(&self, other: &Self) -> bool {
         let options = |lock: &Self| {
@@ -287,20 +306,8 @@ impl Client {
             let message = "a fixed lease cannot be combined with end_on_close";
             return Err(tonic::Status::invalid_argument(message).into());
         }
-        let mut message = lock.message.clone();
-        if message.holder.is_empty() {
-            message.holder = crate::internal::default_holder();
-        }
-        if message.lock_delay.is_none() && !lock.hold.is_fixed {
-            message.default_lock_delay = Some(time::to_wire(match lock.hold.end_on_close {
-                true => END_ON_CLOSE_LOCK_DELAY,
-                false => DEFAULT_LOCK_DELAY,
-            }));
-        }
-        let is_generated_token = message.lock_token.is_empty();
-        if is_generated_token {
-            message.lock_token = self.new_token();
-        }
+        let is_generated_token = lock.message.lock_token.is_empty();
+        let mut message = lock.request_from(self);
         let releasing = release(self.clone(), release_request(&message));
         let mut pending = PendingGrant::new(self, is_generated_token, releasing);
         let mut wait = WaitBudget::for_lock(lock.wait);

@@ -79,7 +79,7 @@ impl<'a> Batches<'a> {
     fn start(&mut self, first: usize) {
         self.sent = Instant::now();
         for (index, lock) in self.locks.iter().enumerate().skip(first).take(BATCH_SIZE) {
-            let request = request(lock, self.client.new_token());
+            let request = lock.request_from(self.client);
             self.unsettled.push_back((index, request.clone()));
             let client = self.client.without_retries().with_load_shedding(false);
             self.tries.push_back(Box::pin(async move {
@@ -117,21 +117,4 @@ impl Drop for Batches<'_> {
             self.client.in_background(releasing);
         }
     }
-}
-
-/// The request with the defaults of [`Client::acquire`].
-fn request(lock: &Lock, lock_token: String) -> AcquireLockRequest {
-    let mut request = AcquireLockRequest {
-        lock_token,
-        wait: None,
-        ..lock.message.clone()
-    };
-    if request.holder.is_empty() {
-        request.holder = crate::internal::default_holder();
-    }
-    if request.lock_delay.is_none() && !lock.hold.is_fixed {
-        let seconds = if lock.hold.end_on_close { 10 } else { 5 };
-        request.default_lock_delay = Some(time::to_wire(Duration::from_secs(seconds)));
-    }
-    request
 }
