@@ -8,7 +8,8 @@ use claimlock_common::trace::Call;
 use claimlock_domain::lock::{AcquireLock, LockMode};
 use claimlock_domain::name::LockId;
 use claimlock_domain::token::{LockToken, Nonce};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -36,10 +37,78 @@ struct Inner {
     heartbeat_now: Notify,
 }
 
+/// Where a heartbeat's next batch starts in [`Resource::queued`].
+type Cursor = Bound<(i64, u64)>;
+
 #[derive(Debug, Default)]
 struct Resource {
     entries: HashMap<LockToken, Vec<Arc<QueueEntry>>>,
+    /// Sorted by ticket, because a lost queue is rebuilt one batch at a time. Entry numbers break
+    /// ties, which a quorum's tickets may have.
+    queued: BTreeMap<(i64, u64), Arc<QueueEntry>>,
+    entered: u64,
     heartbeat: HeartbeatLock,
+}
+
+impl Resource {
+    fn enter(
+        &mut self,
+        token: &LockToken,
+        nonce: &Nonce,
+        mode: LockMode,
+        max_holders: u32,
+    ) -> Arc<QueueEntry> {
+        self.entered += 1;
+        let entry = Arc::new(QueueEntry {
+            number: self.entered,
+            token: token.clone(),
+            nonce: nonce.clone(),
+            mode,
+            max_holders,
+            call: Call::sampled(),
+            state: Mutex::default(),
+            notify: Notify::new(),
+        });
+        let entries = self.entries.entry(token.clone()).or_default();
+        entries.push(entry.clone());
+        entry
+    }
+
+    fn set_ticket(&mut self, entry: &Arc<QueueEntry>, ticket: i64) {
+        if let Some(previous) = entry.state().ticket.replace(ticket) {
+            self.queued.remove(&(previous, entry.number));
+        }
+        self.queued.insert((ticket, entry.number), entry.clone());
+    }
+
+    fn leave(&mut self, entry: &QueueEntry) {
+        if let Some(ticket) = entry.state().ticket {
+            self.queued.remove(&(ticket, entry.number));
+        }
+        if let Some(entries) = self.entries.get_mut(&entry.token) {
+            entries.retain(|other| other.number != entry.number);
+            if entries.is_empty() {
+                self.entries.remove(&entry.token);
+            }
+        }
+    }
+
+    /// Returns the batch of waiters that starts at `cursor`, and advances the cursor past it.
+    fn next_batch(&self, cursor: &mut Cursor) -> Vec<Waiter> {
+        let rest = self.queued.range((*cursor, Bound::Unbounded));
+        let mut batch = Vec::new();
+        for (&(ticket, number), entry) in rest.take(HEARTBEAT_BATCH_SIZE) {
+            *cursor = Bound::Excluded((ticket, number));
+            batch.push(Waiter {
+                token: entry.token.clone(),
+                nonce: entry.nonce.clone(),
+                ticket,
+                mode: entry.mode,
+                max_holders: entry.max_holders,
+            });
+        }
+        batch
+    }
 }
 
 /// Held while a heartbeat for one lock is in flight. A departing waiter must wait for it, or the
@@ -65,6 +134,9 @@ pub(super) enum WakeReason {
 
 #[derive(Debug)]
 struct QueueEntry {
+    /// Unique within the resource.
+    number: u64,
+    token: LockToken,
     nonce: Nonce,
     mode: LockMode,
     max_holders: u32,
@@ -126,23 +198,12 @@ impl Queue {
 
     /// Registers a request for wake-ups.
     pub(super) fn enter(&self, request: &AcquireLock, nonce: &Nonce) -> WaitHandle {
-        let entry = Arc::new(QueueEntry {
-            nonce: nonce.clone(),
-            mode: request.mode,
-            max_holders: request.max_holders,
-            call: Call::sampled(),
-            state: Mutex::default(),
-            notify: Notify::new(),
-        });
         let mut resources = self.resources();
         let resource = resources.entry(request.id.clone()).or_default();
-        let entries = resource.entries.entry(request.token.clone()).or_default();
-        entries.push(entry.clone());
         WaitHandle {
             queue: self.clone(),
             id: request.id.clone(),
-            token: request.token.clone(),
-            entry,
+            entry: resource.enter(&request.token, nonce, request.mode, request.max_holders),
             heartbeat: resource.heartbeat.clone(),
             _counted: self.0.metrics.waiter(),
         }
@@ -215,10 +276,10 @@ impl Queue {
 
     async fn send_heartbeat(&self, id: &LockId, mut held: OwnedMutexGuard<()>) {
         let heartbeat = HeartbeatLock(OwnedMutexGuard::mutex(&held).clone());
-        let mut last_ticket = 0;
+        let mut cursor = Bound::Unbounded;
         loop {
             // Read each batch afresh to exclude waiters that have left.
-            let waiters = self.waiters(id, &heartbeat, last_ticket);
+            let waiters = self.waiters(id, &heartbeat, &mut cursor);
             if waiters.is_empty() {
                 return;
             }
@@ -234,37 +295,18 @@ impl Queue {
             if waiters.len() < HEARTBEAT_BATCH_SIZE {
                 return;
             }
-            last_ticket = waiters.last().map_or(last_ticket, |last| last.ticket);
             // Let waiters depart between batches.
             drop(held);
             held = heartbeat.0.clone().lock_owned().await;
         }
     }
 
-    /// The next batch of waiters under `heartbeat` with a ticket above `after`. Sorted by ticket,
-    /// because a lost queue is rebuilt one batch at a time.
-    fn waiters(&self, id: &LockId, heartbeat: &HeartbeatLock, after: i64) -> Vec<Waiter> {
-        let resources = self.resources();
-        let resource = resources
+    /// The next batch of waiters under `heartbeat`.
+    fn waiters(&self, id: &LockId, heartbeat: &HeartbeatLock, cursor: &mut Cursor) -> Vec<Waiter> {
+        self.resources()
             .get(id)
-            .filter(|resource| Arc::ptr_eq(&resource.heartbeat.0, &heartbeat.0));
-        let entries = resource.into_iter().flat_map(|r| &r.entries);
-        let each = entries.flat_map(|(token, entries)| entries.iter().map(move |p| (token, p)));
-        let queued = each.filter_map(|(token, entry)| {
-            let ticket = entry.state().ticket.filter(|ticket| *ticket > after)?;
-            Some((ticket, token, entry))
-        });
-        let mut queued: Vec<_> = queued.collect();
-        queued.sort_unstable_by_key(|(ticket, ..)| *ticket);
-        let next = queued.into_iter().take(HEARTBEAT_BATCH_SIZE);
-        next.map(|(ticket, token, entry)| Waiter {
-            token: token.clone(),
-            nonce: entry.nonce.clone(),
-            ticket,
-            mode: entry.mode,
-            max_holders: entry.max_holders,
-        })
-        .collect()
+            .filter(|resource| Arc::ptr_eq(&resource.heartbeat.0, &heartbeat.0))
+            .map_or_else(Vec::new, |resource| resource.next_batch(cursor))
     }
 
     fn wake_waiters(&self, id: &LockId, batch: &[Waiter], update: &QueueUpdate) {
@@ -285,7 +327,6 @@ impl Queue {
 pub(super) struct WaitHandle {
     queue: Queue,
     id: LockId,
-    token: LockToken,
     entry: Arc<QueueEntry>,
     heartbeat: HeartbeatLock,
     _counted: GaugeGuard,
@@ -304,7 +345,9 @@ impl WaitHandle {
 
     /// Records that the store queued this waiter.
     pub(super) fn set_queued(&self, ticket: i64, try_after: Option<Duration>) {
-        self.entry.state().ticket = Some(ticket);
+        if let Some(resource) = self.queue.resources().get_mut(&self.id) {
+            resource.set_ticket(&self.entry, ticket);
+        }
         if let Some(after) = try_after {
             self.try_after(after);
         }
@@ -355,12 +398,7 @@ impl Drop for WaitHandle {
         let Some(resource) = resources.get_mut(&self.id) else {
             return;
         };
-        if let Some(entries) = resource.entries.get_mut(&self.token) {
-            entries.retain(|entry| !Arc::ptr_eq(entry, &self.entry));
-            if entries.is_empty() {
-                resource.entries.remove(&self.token);
-            }
-        }
+        resource.leave(&self.entry);
         if resource.entries.is_empty() {
             resources.remove(&self.id);
         }
@@ -371,16 +409,46 @@ impl Drop for WaitHandle {
 mod tests {
     use super::*;
 
+    fn enter(resource: &mut Resource, name: usize) -> Arc<QueueEntry> {
+        let token = LockToken::parse(format!("{name:016}")).expect("a token");
+        resource.enter(&token, &Nonce::new(), LockMode::Exclusive, 0)
+    }
+
+    #[test]
+    fn batches_list_each_queued_waiter_once_in_ticket_order() {
+        let mut resource = Resource::default();
+        // Pairs share a token, and the waiters with ticket 20 span two batches.
+        let names = (0..HEARTBEAT_BATCH_SIZE + 4).map(|number| number / 2);
+        let entries = Vec::from_iter(names.map(|name| enter(&mut resource, name)));
+        let [unqueued, last, departed, tied @ .., first] = &entries[..] else {
+            panic!("too few entries");
+        };
+        for entry in &entries[1..] {
+            resource.set_ticket(entry, 20);
+        }
+        resource.set_ticket(last, 30);
+        resource.set_ticket(first, 10);
+
+        let mut cursor = Bound::Unbounded;
+        resource.leave(departed);
+        let mut listed = resource.next_batch(&mut cursor);
+        assert_eq!(listed.len(), HEARTBEAT_BATCH_SIZE);
+        // A departure between batches does not shift the rest.
+        resource.leave(first);
+        listed.extend(resource.next_batch(&mut cursor));
+        let expected = [first].into_iter().chain(tied).chain([last]);
+        let listed = listed.iter().map(|waiter| &waiter.nonce);
+        assert!(listed.eq(expected.map(|entry| &entry.nonce)));
+
+        for entry in tied.iter().chain([unqueued, last]) {
+            resource.leave(entry);
+        }
+        assert!(resource.entries.is_empty() && resource.queued.is_empty());
+    }
+
     #[test]
     fn wakeup_survives_a_late_response() {
-        let entry = QueueEntry {
-            nonce: Nonce::new(),
-            mode: LockMode::Exclusive,
-            max_holders: 0,
-            call: None,
-            state: Mutex::default(),
-            notify: Notify::new(),
-        };
+        let entry = enter(&mut Resource::default(), 0);
         let now = Instant::now();
         entry.try_at(now);
         entry.try_at(now + Duration::from_secs(30));

@@ -20,7 +20,26 @@ const MAX_RESOURCES: usize = 1000;
 
 /// The start time and result of a poller's latest read.
 type LatestRead = Option<(Instant, Result<Option<HolderInfo>, Failure>)>;
-type Pollers = HashMap<Tenant, HashMap<LockId, watch::Sender<LatestRead>>>;
+type Pollers = HashMap<Tenant, HashMap<LockId, Poller>>;
+
+#[derive(Clone, Debug, Default)]
+struct Poller {
+    reads: watch::Sender<LatestRead>,
+    /// The fencing token of the latest read, or `None` if that failed. Notifies only of changes.
+    changes: watch::Sender<Option<i64>>,
+}
+
+type Subscription = (watch::Receiver<LatestRead>, watch::Receiver<Option<i64>>);
+
+impl Poller {
+    fn subscribe(&self) -> Subscription {
+        (self.reads.subscribe(), self.changes.subscribe())
+    }
+}
+
+fn fencing_token(holder: Option<&HolderInfo>) -> i64 {
+    holder.map_or(0, |holder| holder.fencing_token)
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watches(Arc<Mutex<Pollers>>);
@@ -35,20 +54,22 @@ impl Coordinator {
         let (arrived, mut unchanged) = (Instant::now(), None);
         if !request.wait.is_zero() {
             let wait_until = time.wait_until(arrived, request.wait);
-            let mut reads = self.watches.subscribe(&self.locks, &request.id)?;
-            loop {
+            let (mut reads, mut changes) = self.watches.subscribe(&self.locks, &request.id)?;
+            let mut has_ended = false;
+            while !has_ended {
                 tokio::select! {
                     () = time.drain.cancelled() => return Err(Failure::Draining),
-                    () = sleep_until(wait_until.into()) => break,
-                    Ok(()) = reads.changed() => {}
+                    () = sleep_until(wait_until.into()) => has_ended = true,
+                    // Once a read has confirmed the known holder, only a change wakes the watcher.
+                    Ok(()) = reads.changed(), if unchanged.is_none() => {}
+                    Ok(()) = changes.changed() => {}
                 }
                 // An earlier read may be older than what the client saw on another instance.
                 if let Some((started, result)) = &*reads.borrow_and_update()
                     && *started >= arrived
                 {
                     let holder = result.as_ref().map_err(copy)?.clone();
-                    let fencing_token = holder.as_ref().map_or(0, |holder| holder.fencing_token);
-                    if fencing_token != request.known_fencing_token {
+                    if fencing_token(holder.as_ref()) != request.known_fencing_token {
                         return Ok(holder);
                     }
                     unchanged = Some((*started, holder));
@@ -64,11 +85,7 @@ impl Coordinator {
 }
 
 impl Watches {
-    fn subscribe(
-        &self,
-        locks: &LockStore,
-        id: &LockId,
-    ) -> Result<watch::Receiver<LatestRead>, Failure> {
+    fn subscribe(&self, locks: &LockStore, id: &LockId) -> Result<Subscription, Failure> {
         let mut pollers = self.0.lock().expect("mutex poisoned");
         let own = pollers.get(&id.tenant);
         if let Some(poller) = own.and_then(|own| own.get(id)) {
@@ -83,22 +100,26 @@ impl Watches {
                 retry_after: Duration::from_secs(1),
             });
         }
-        let (sender, receiver) = watch::channel(None);
+        let poller = Poller::default();
+        let subscription = poller.subscribe();
         let own = pollers.entry(id.tenant.clone()).or_default();
-        own.insert(id.clone(), sender.clone());
-        tokio::spawn(self.clone().poll(locks.clone(), id.clone(), sender));
-        Ok(receiver)
+        own.insert(id.clone(), poller.clone());
+        tokio::spawn(self.clone().poll(locks.clone(), id.clone(), poller));
+        Ok(subscription)
     }
 
     /// Runs until the resource has no watchers.
-    async fn poll(self, locks: LockStore, id: LockId, sender: watch::Sender<LatestRead>) {
+    async fn poll(self, locks: LockStore, id: LockId, Poller { reads, changes }: Poller) {
         loop {
             let started = Instant::now();
             let result = locks.exclusive_holder(&id, started + locks.timeout()).await;
-            sender.send_replace(Some((started, result)));
+            let token = result.as_ref().ok().map(|it| fencing_token(it.as_ref()));
+            // The read comes first, because a watcher inspects it when notified of the change.
+            reads.send_replace(Some((started, result)));
+            changes.send_if_modified(|previous| std::mem::replace(previous, token) != token);
             sleep_until((started + POLL_INTERVAL).into()).await;
             let mut pollers = self.0.lock().expect("mutex poisoned");
-            if sender.is_closed() {
+            if reads.is_closed() {
                 let own = pollers.entry(id.tenant.clone()).or_default();
                 own.remove(&id);
                 if own.is_empty() {
