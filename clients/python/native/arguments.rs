@@ -26,10 +26,15 @@ impl FromPyObject<'_, '_> for Text {
                 .extract()
                 .map(Self)
         } else {
-            value.extract().map(Self).map_err(|error| match value.is_instance_of::<PyString>() {
-                true => PyValueError::new_err(format!("{:?} cannot be encoded as UTF-8", &*value)),
-                false => error,
-            })
+            value
+                .extract()
+                .map(Self)
+                .map_err(|error| match value.is_instance_of::<PyString>() {
+                    true => {
+                        PyValueError::new_err(format!("{:?} cannot be encoded as UTF-8", &*value))
+                    }
+                    false => error,
+                })
         }
     }
 }

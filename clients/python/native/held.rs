@@ -113,6 +113,11 @@ impl Held {
     }
 
     pub fn leave(&self) {
+        if !self.stopped.is_cancelled()
+            && let Some(loss) = self.loss()
+        {
+            self.lose(loss);
+        }
         self.leases.iter().for_each(LeaseHandle::leave);
         self.stopped.cancel();
     }
@@ -120,8 +125,8 @@ impl Held {
     /// Stops the renewals, and reports `loss` unless there is an earlier one.
     pub fn lose(&self, loss: Loss) {
         self.leases.iter().for_each(LeaseHandle::stop_renewing);
-        self.stopped.cancel();
         let mut state = locked(&self.state);
+        self.stopped.cancel();
         let loss = self.loss_in(&state).unwrap_or(loss);
         notify(&mut state, &loss);
         state.loss = Some(loss);
@@ -144,7 +149,9 @@ impl Held {
     /// Sends the current loss to `sink`, or else the next one.
     pub fn listen(&self, id: u64, sink: Sink) {
         let mut state = locked(&self.state);
-        match self.loss_in(&state) {
+        // The expiry of a lease that its holder has ended must wake nobody.
+        let has_ended = self.stopped.is_cancelled() && state.loss.is_none();
+        match self.loss_in(&state).filter(|_| !has_ended) {
             Some(loss) => sink.send(loss.into()),
             None => drop(state.listeners.insert(id, sink)),
         }

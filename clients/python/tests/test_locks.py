@@ -259,6 +259,13 @@ def test_group_options_apply_to_names(claimlock_client: Claimlock, name: str) ->
         assert claimlock_client.try_lock(name, mode=LockMode.SHARED)
 
 
+def test_released_lock_wakes_no_watcher(claimlock_client: Claimlock, name: str) -> None:
+    with claimlock_client.lock(name, lease=2) as lock:
+        pass
+    eventually(lock.lost.is_set)
+    assert not lock.lost.wait(0.1)
+
+
 def test_unencodable_name(claimlock_client: Claimlock) -> None:
     with pytest.raises(ValueError, match="cannot be encoded as UTF-8"):
         claimlock_client.try_lock("\ud800")

@@ -1,6 +1,5 @@
 """The state behind a client, and its requests for claims and locks."""
 
-import os
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
@@ -11,7 +10,7 @@ from .._values.fingerprint import to_json
 from ..errors import CallFailed, LeaseLost
 from ..request import Duration, LockRequest, Request
 from ..settings import Settings
-from . import held_lock, replies, settings_rules, tokens, waiting
+from . import held_lock, replies, runtime, settings_rules, tokens, waiting
 from .connection import Connection
 from .handles import ClaimCore, HandleRef
 from .held_lock import LockCore
@@ -31,7 +30,7 @@ class Core:
         self.settings = settings
         self._config = settings_rules.config_of(settings)
         # Threads may race to add an entry. A mutex could be inherited locked.
-        self._connections: dict[int, Connection] = {}
+        self._connections: dict[runtime.Runtime | None, Connection] = {}
 
     @classmethod
     def from_overrides(cls, **overrides: object) -> Core:
@@ -40,17 +39,18 @@ class Core:
 
     def connection(self) -> Connection:
         """Returns this process's connection, creating it on first use. Thread-safe."""
-        return self._connections.get(pid := os.getpid()) or self._connections.setdefault(pid, Connection(self._config))
+        process = runtime.current()
+        return self._connections.get(process) or self._connections.setdefault(process, Connection(self._config))
 
     def close(self, timeout: Duration | None) -> None:
         limit = None if timeout is None else seconds(timeout)
-        if connection := self._connections.pop(os.getpid(), None):
+        if connection := self._connections.pop(runtime.started(), None):
             waiting.run(connection.close(limit))
             connection.flush_telemetry()
 
     async def close_async(self, timeout: Duration | None) -> None:
         limit = None if timeout is None else seconds(timeout)
-        if connection := self._connections.pop(os.getpid(), None):
+        if connection := self._connections.pop(runtime.started(), None):
             await waiting.wait(connection.close(limit))
 
     async def call(self, name: str, message: Any, timeout: Duration | None) -> Any:

@@ -59,6 +59,10 @@ _by_pid: dict[int, Runtime] = {}
 _inherited: list[Runtime] = []
 
 
+def started() -> Runtime | None:
+    return _by_pid.get(os.getpid())
+
+
 def current() -> Runtime:
     """Returns this process's runtime, starting it on first use."""
     if (found := _by_pid.get(pid := os.getpid())) is None:
@@ -85,18 +89,18 @@ def _start(runtime: Runtime) -> None:
 
 def at_exit() -> None:
     """Closes this process's clients, with a bounded wait."""
-    if runtime := _by_pid.get(os.getpid()):
+    if runtime := started():
         runtime.close_all()
 
 
 def flush_telemetry() -> None:
-    if runtime := _by_pid.get(os.getpid()):
+    if runtime := started():
         telemetry.flush(runtime.telemetry)
 
 
 def _divert_from_worker(record: logging.LogRecord) -> bool:
     """A log filter. The worker reports losses and continues calls, so it must not wait for a handler."""
-    runtime = _by_pid.get(os.getpid())
+    runtime = started()
     if runtime is None or threading.current_thread() is not runtime.worker.thread:
         return True
     runtime.telemetry.call_soon(partial(_log.handle, record))
