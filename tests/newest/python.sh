@@ -16,6 +16,6 @@ cd "$copy/clients/python"
 echo "$PWD/src" >"$(echo .venv/lib/*/site-packages)/claimlock.pth"
 .venv/bin/pip install --quiet --no-compile --only-deps "$root/clients/python[celery,drf,fastapi,flask,grpc]"
 .venv/bin/pip install --quiet --no-compile \
-    alembic asyncpg flask-cors gunicorn httpx 'psycopg[binary,pool]' psycopg2-binary pytest redis requests 'sqlalchemy[asyncio]' stripe tenacity
+    alembic asyncpg flask-cors gunicorn httpx 'psycopg[binary,pool]' psycopg2-binary pytest redis requests 'sqlalchemy[asyncio]' stripe tenacity uvicorn
 .venv/bin/pip freeze | grep -iE '^(celery|django|fastapi|flask|psycopg|sqlalchemy|starlette)'
 .venv/bin/pytest --quiet -m 'not stress' tests/test_{asgi,celery,django*,fastapi,flask,resumable,step_*,timeouts,values,web_docs,wsgi}.py "$@"

@@ -71,8 +71,8 @@ def test_the_stubs_need_the_grpc_extra_which_works_with_the_otlp_exporter(projec
 
 def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository: Path) -> None:
     minimum = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in client_in(WHEEL).requires or []]
-    tools = "flask-cors gunicorn httpx opentelemetry-sdk pytest pytest-xdist redis tenacity uvicorn"
-    run(project, f"{INSTALL} {tools}", WHEEL, *minimum)
+    tools = "flask-cors flask-limiter gunicorn httpx opentelemetry-sdk pytest pytest-xdist redis slowapi tenacity"
+    run(project, f"{INSTALL} {tools} uvicorn googleapis-common-protos", WHEEL, *minimum)
     # These tests themselves use newer framework features.
     excluded = [
         "dependency_commit_failure",  # FastAPI's Depends(scope=...)
