@@ -23,7 +23,7 @@ const OPENING_TIME: Duration = Duration::from_millis(100);
 /// A connection gets this long for its first response. Otherwise a client whose calls time out
 /// sooner than a handshake takes would never connect.
 const FIRST_RESPONSE_TIME: Duration = Duration::from_secs(2);
-/// A connection to a proxy that reports an outage is replaced, but not before this age.
+/// A connection is replaced after a timeout or a proxy's outage, but not before this age.
 const MIN_AGE: Duration = Duration::from_millis(500);
 /// After a burst, failed connections are replaced at this rate, however many calls are retrying.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,8 +92,11 @@ impl Connection {
 
     /// Whether it may be why a call sent at `sent` got no response.
     fn is_suspect(&self, sent: Instant) -> bool {
-        was_open_at(self.opened, sent)
-            && (self.has_responded() || self.opened.elapsed() >= FIRST_RESPONSE_TIME)
+        let min_age = match self.has_responded() {
+            true => MIN_AGE,
+            false => FIRST_RESPONSE_TIME,
+        };
+        was_open_at(self.opened, sent) && self.opened.elapsed() >= min_age
     }
 
     fn is_usable(&self) -> bool {
