@@ -31,6 +31,10 @@ executable() { realpath "$(command -v "$1")" 2>/dev/null || fail "not an executa
 
 python() {
     make --silent python-client >&2
+    # The extension of that environment is not optimised.
+    export PYTHONPATH=$PWD/target/bench-python/optimised
+    rm -rf "$PYTHONPATH"
+    env -u MATURIN_PEP517_ARGS clients/python/.venv/bin/python -m pip install --quiet --no-deps --target "$PYTHONPATH" "$PYTHON_CLIENT" >&2
     exec clients/python/.venv/bin/python "$@"
 }
 

@@ -81,7 +81,8 @@ class Deployment:
         self.pids = {"PostgreSQL": int(pid_file.split()[0])}
         server, call, library = "", [], TOOLS / engine / "sdk"
         if engine == "claimlock":
-            call, library = ["start_claimlock", binary], source / "clients/python/src"
+            call = ["start_claimlock", binary]
+            library = Path(os.environ["PYTHONPATH"]) if source == ROOT else source / "clients/python/src"
         elif engine in NEED_ISOLATION:
             call = ["start_listener", *rival_server(variant)]
         if call:

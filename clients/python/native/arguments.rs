@@ -31,7 +31,7 @@ impl FromPyObject<'_, '_> for Text {
                 .map(Self)
                 .map_err(|error| match value.is_instance_of::<PyString>() {
                     true => {
-                        PyValueError::new_err(format!("{:?} cannot be encoded as UTF-8", &*value))
+                        PyValueError::new_err(format!("{:?} cannot be encoded as UTF-8", *value))
                     }
                     false => error,
                 })

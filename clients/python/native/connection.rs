@@ -94,7 +94,7 @@ macro_rules! raw_call {
             $($rpc => {
                 let request = proto::$request::decode($bytes).map_err(|it| PyValueError::new_err(it.to_string()))?;
                 let engine = $self.0.clone();
-                $self.0.call(async move {
+                $self.0.call(move || async move {
                     let client = engine.client();
                     let client = $timeout.map_or(client.clone(), |it| client.with_call_timeout(it.unsigned()));
                     client.$method(request).await.map_or_else(Outcome::from, |it| Outcome::of(it.encode_to_vec()))
@@ -134,7 +134,7 @@ impl Connection {
         };
         let ((request, has_own_token), engine) =
             (arguments::claim(request, payload)?, self.0.clone());
-        self.0.interruptible(|interrupts| async move {
+        self.0.interruptible(move |interrupts| async move {
             let client = if may_queue {
                 engine.client()
             } else {
@@ -164,7 +164,7 @@ impl Connection {
         reports_outages: bool,
     ) -> PyResult<Op> {
         let ((lock, has_own_token), engine) = (arguments::lock(lock)?, self.0.clone());
-        self.0.interruptible(|interrupts| async move {
+        self.0.interruptible(move |interrupts| async move {
             let client = if reports_outages {
                 engine.client().reporting_outages()
             } else {
@@ -185,7 +185,7 @@ impl Connection {
     fn lock_all(&self, locks: Vec<Bound<'_, PyAny>>, wait: Option<Seconds>) -> PyResult<Op> {
         let locks: PyResult<Vec<_>> = locks.iter().map(|it| Ok(arguments::lock(it)?.0)).collect();
         let (locks, engine) = (locks?, self.0.clone());
-        self.0.interruptible(|interrupts| async move {
+        self.0.interruptible(move |interrupts| async move {
             let error = match engine
                 .client()
                 .lock_all(&locks, arguments::wait(wait))
@@ -212,7 +212,7 @@ impl Connection {
 
     fn adopt(&self, ticket: String) -> PyResult<Op> {
         let engine = self.0.clone();
-        self.0.interruptible(|interrupts| async move {
+        self.0.interruptible(move |interrupts| async move {
             match engine.client().adopt_lock(&ticket).await {
                 Ok(Ok(lock)) => Grant::outcome(engine, Guard::Locks(vec![lock]), false, interrupts),
                 Ok(Err(loss)) => loss.into(),
@@ -230,7 +230,7 @@ impl Connection {
             wait: known.map(|_| wait.to_wire()),
             ..Default::default()
         };
-        self.0.interruptible(|_| async move {
+        self.0.interruptible(move |_| async move {
             let leader = |it: LockHolder| ("leader", it.holder, it.fencing_token);
             let response = engine
                 .client()
@@ -250,7 +250,7 @@ impl Connection {
             claim_token: claimlock_client::new_token(),
             ..Default::default()
         };
-        self.0.interruptible(|_| async move {
+        self.0.interruptible(move |_| async move {
             let response: Result<_, Failure> =
                 engine.client().without_retries().renew_claim(request).await;
             response.map_or_else(Outcome::from, |_| Outcome::none())
@@ -271,12 +271,12 @@ impl Connection {
 
     /// Follows real time, even under freezegun. With `is_interruptible`, closing the client ends it.
     fn sleep(&self, duration: Seconds, is_interruptible: bool) -> PyResult<Op> {
-        let sleep = async move {
+        let sleep = move || async move {
             tokio::time::sleep(duration.unsigned()).await;
             Outcome::none()
         };
         match is_interruptible {
-            true => self.0.interruptible(|_| sleep),
+            true => self.0.interruptible(move |_| sleep()),
             false => self.0.call(sleep),
         }
     }

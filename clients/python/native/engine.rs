@@ -5,7 +5,8 @@ use crate::outcome::Outcome;
 use crate::port::Mailbox;
 use crate::{locked, telemetry};
 use claimlock_client::{Client, Loss, LossReason};
-use futures_util::future::{AbortHandle, Abortable};
+use futures_util::FutureExt as _;
+use futures_util::future::{AbortHandle, Abortable, BoxFuture};
 use pyo3::prelude::*;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -15,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 
@@ -61,7 +62,16 @@ struct Work {
 
 struct Running {
     runtime: Handle,
-    stop: oneshot::Sender<Sink>,
+    jobs: Jobs,
+}
+
+/// Unlike `Handle::spawn`, this makes no system call if the thread is already awake. A job creates
+/// its future on that thread, because a large one is expensive to move.
+type Jobs = mpsc::UnboundedSender<Job>;
+
+enum Job {
+    Spawn(Box<dyn FnOnce(&Work) + Send>),
+    Stop(Sink),
 }
 
 pub fn closed() -> Loss {
@@ -135,23 +145,27 @@ impl Engine {
         work()
     }
 
-    fn runtime(&self) -> PyResult<Handle> {
+    fn jobs(&self) -> PyResult<Jobs> {
         if let Some(running) = &*locked(&self.running) {
-            return Ok(running.runtime.clone());
+            return Ok(running.jobs.clone());
         }
         with_sigpipe_blocked(|| {
             let mut running = locked(&self.running);
             if running.is_none() {
                 *running = Some(self.start()?);
             }
-            Ok(running.as_ref().expect("just started").runtime.clone())
+            Ok(running.as_ref().expect("just started").jobs.clone())
         })
     }
 
     fn start(&self) -> io::Result<Running> {
         let mut builder = Builder::new_current_thread();
         let runtime = builder.enable_all().thread_name("claimlock").build()?;
-        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel::<Sink>());
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "bounded by the number of callers"
+        )]
+        let (handle, (jobs, queue)) = (runtime.handle().clone(), mpsc::unbounded_channel());
         let (work, stall_limit, telemetry) =
             (self.work.clone(), self.stall_limit, self.telemetry.clone());
         // The thread's references also keep a forked child from ever dropping these.
@@ -161,7 +175,7 @@ impl Engine {
                 telemetry::send_to(telemetry);
                 let sink = runtime.block_on(async {
                     let sink = tokio::select! {
-                        sink = stopped => sink.ok(),
+                        sink = work.run_jobs(queue) => sink,
                         never = work.watch_interpreter(stall_limit) => match never {},
                     };
                     if sink.is_none() {
@@ -177,30 +191,56 @@ impl Engine {
             })?;
         Ok(Running {
             runtime: handle,
-            stop,
+            jobs,
         })
     }
 
     /// An operation whose future is dropped if it is cancelled.
-    pub fn call(&self, call: impl Future<Output = Outcome> + Send + 'static) -> PyResult<Op> {
-        let (runtime, (abort, registration)) = (self.runtime()?, AbortHandle::new_pair());
-        Ok(Op::new(Cancel::Abort(abort), move |sink, context| {
-            let call = CONTEXT.scope(context, async move { sink.send(call.await) });
-            runtime.spawn(Abortable::new(call, registration));
-        }))
+    pub fn call<F>(&self, call: impl FnOnce() -> F + Send + 'static) -> PyResult<Op>
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        let (abort, registration) = AbortHandle::new_pair();
+        self.op(Cancel::Abort(abort), call, |_, call| {
+            drop(tokio::spawn(Abortable::new(call, registration)))
+        })
     }
 
     /// An operation that finishes even if it is cancelled.
-    pub fn shielded(&self, call: impl Future<Output = Outcome> + Send + 'static) -> PyResult<Op> {
-        let (runtime, tracker) = (self.runtime()?, self.work.shielded.clone());
-        Ok(Op::new(Cancel::Finish, move |sink, context| {
-            let call = CONTEXT.scope(context, async move { sink.send(call.await) });
-            tracker.spawn_on(call, &runtime);
+    pub fn shielded<F>(&self, call: impl FnOnce() -> F + Send + 'static) -> PyResult<Op>
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        self.op(Cancel::Finish, call, |work, call| {
+            drop(work.shielded.spawn(call))
+        })
+    }
+
+    fn op<F>(
+        &self,
+        cancel: Cancel,
+        call: impl FnOnce() -> F + Send + 'static,
+        spawn: impl FnOnce(&Work, BoxFuture<'static, ()>) + Send + 'static,
+    ) -> PyResult<Op>
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        let jobs = self.jobs()?;
+        Ok(Op::new(cancel, move |sink, context| {
+            let job = move |work: &Work| {
+                let call = Box::pin(call()).map(|outcome| sink.send(outcome));
+                spawn(work, Box::pin(CONTEXT.scope(context, call)));
+            };
+            // If the thread has stopped, dropping the job reports that.
+            let _ = jobs.send(Job::Spawn(Box::new(job)));
         }))
     }
 
     /// Like `call`, but an interrupt ends it too. A grant keeps the `Interrupts` that `wait` gets.
-    pub fn interruptible<F>(&self, wait: impl FnOnce(Interrupts) -> F) -> PyResult<Op>
+    pub fn interruptible<F>(
+        &self,
+        wait: impl FnOnce(Interrupts) -> F + Send + 'static,
+    ) -> PyResult<Op>
     where
         F: Future<Output = Outcome> + Send + 'static,
     {
@@ -210,8 +250,8 @@ impl Engine {
         if (self.closed_by.get()).is_some_and(|it| *it != thread::current().id()) {
             interrupts.mark_changed();
         }
-        let wait = Box::pin(wait(interrupts.clone()));
-        self.call(async move {
+        self.call(|| async move {
+            let wait = Box::pin(wait(interrupts.clone()));
             tokio::select! {
                 biased;
                 _ = interrupts.changed() => Outcome::interrupted(interrupts.borrow().clone()),
@@ -227,7 +267,7 @@ impl Engine {
 
     pub fn finish(&self, limit: Duration) -> PyResult<Op> {
         let work = self.work.clone();
-        self.call(async move {
+        self.call(move || async move {
             work.finish(limit).await;
             Outcome::none()
         })
@@ -238,7 +278,7 @@ impl Engine {
         Op::new(Cancel::Finish, move |sink, _| {
             let running = locked(&self.running).take();
             match running {
-                Some(running) => drop(running.stop.send(sink)),
+                Some(running) => drop(running.jobs.send(Job::Stop(sink))),
                 None => sink.send(Outcome::none()),
             }
         })
@@ -254,6 +294,16 @@ impl Drop for Engine {
 }
 
 impl Work {
+    /// Returns the sink of `shut_down`, or `None` if the engine was dropped.
+    async fn run_jobs(&self, mut queue: mpsc::UnboundedReceiver<Job>) -> Option<Sink> {
+        loop {
+            match queue.recv().await? {
+                Job::Spawn(spawn) => spawn(self),
+                Job::Stop(sink) => return Some(sink),
+            }
+        }
+    }
+
     /// Waits for the rollbacks that an interrupt causes, and for all other background calls.
     async fn finish(&self, limit: Duration) {
         let started = Instant::now();

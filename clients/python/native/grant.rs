@@ -7,7 +7,7 @@ use crate::op::{Cancel, Op};
 use crate::outcome::{Outcome, seconds};
 use claimlock_client::proto::{self, AbandonEffect, LeaseOverPolicy, LockMode};
 use claimlock_client::{Claim, Client, Failure, HeldLock, Loss, LossReason};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use pyo3::prelude::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +19,9 @@ pub struct Grant {
     engine: Arc<Engine>,
     held: Arc<Held>,
 }
+
+/// The resource, token, fencing token and tenant, whether it is shared, and the requested lease.
+type LockFields<'a> = (&'a str, &'a str, i64, &'a str, bool, Option<f64>);
 
 /// A claim's result, ready to be sent.
 #[pyclass(frozen, eq, module = "claimlock._native")]
@@ -36,17 +39,19 @@ impl Grant {
         Outcome::of(Self { engine, held })
     }
 
-    /// The future of a call, which keeps the engine running.
-    fn with<F, C>(&self, call: C) -> impl Future<Output = Outcome> + Send + use<F, C>
+    /// Prepares a call, which keeps the engine running.
+    fn with<F, C>(&self, call: C) -> impl FnOnce() -> BoxFuture<'static, Outcome> + Send + use<F, C>
     where
-        C: FnOnce(Client, Arc<Held>) -> F + Send,
-        F: Future<Output = Result<Outcome, Failure>> + Send,
+        C: FnOnce(Client, Arc<Held>) -> F + Send + 'static,
+        F: Future<Output = Result<Outcome, Failure>> + Send + 'static,
     {
         let (engine, held) = (self.engine.clone(), self.held.clone());
-        async move {
-            call(engine.client(), held)
-                .await
-                .unwrap_or_else(Outcome::from)
+        || {
+            Box::pin(async move {
+                call(engine.client(), held)
+                    .await
+                    .unwrap_or_else(Outcome::from)
+            })
         }
     }
 }
@@ -56,8 +61,10 @@ impl Drop for Grant {
         if !self.engine.is_ours() {
             return std::mem::forget(self.held.clone());
         }
-        self.roll_back_if_undelivered();
-        self.leave();
+        self.engine.enter(|| {
+            self.held.roll_back_if_undelivered();
+            self.held.leave();
+        });
     }
 }
 
@@ -168,7 +175,7 @@ impl Grant {
     }
 
     /// In the order of their names as sent.
-    fn locks(&self) -> Vec<(&str, &str, i64, &str, bool, Option<f64>)> {
+    fn locks(&self) -> Vec<LockFields<'_>> {
         Vec::from_iter(locks(&self.held).iter().map(|lock| {
             let is_shared = lock.request().mode() == LockMode::Shared;
             let lease = lock.request().lease.map(|it| seconds(Some(it)));
@@ -229,7 +236,7 @@ impl Grant {
 
     fn save_checkpoint(&self, data: std::borrow::Cow<'_, [u8]>) -> PyResult<Op> {
         let data = data.into_owned();
-        self.engine.call(self.with(|_, held| async move {
+        self.engine.call(self.with(move |_, held| async move {
             let saved = claim(&held).save_checkpoint(data).await?;
             Ok(saved.map_or_else(Outcome::from, |()| Outcome::none()))
         }))
@@ -237,7 +244,7 @@ impl Grant {
 
     /// Repeats the claim with the policy MARK_UNCERTAIN. Returns whether it is still held.
     fn mark_uncertain(&self) -> PyResult<Op> {
-        self.engine.call(self.with(|client, held| async move {
+        self.engine.call(self.with(move |client, held| async move {
             let mut request = claim(&held).request().clone();
             request.wait = None;
             request.set_on_lease_over(LeaseOverPolicy::MarkUncertain);
@@ -274,7 +281,7 @@ impl Grant {
     fn complete(&self, completion: &Completion) -> PyResult<Op> {
         use proto::complete_response::Outcome::{Completed, Lost};
         let request = completion.0.clone();
-        self.engine.call(self.with(|client, held| async move {
+        self.engine.call(self.with(move |client, held| async move {
             let outcome = match client.complete(request).await?.outcome {
                 Some(Completed(_)) => Outcome::none(),
                 Some(Lost(lost)) => lost.into(),
@@ -311,15 +318,16 @@ impl Grant {
                 keep_checkpoint
             }
         );
-        self.engine.shielded(self.with(|client, held| async move {
-            let response = client.abandon(request).await;
-            held.leave();
-            match response?.outcome {
-                Some(Abandoned(_)) => Ok(Outcome::none()),
-                Some(Lost(lost)) => Ok(lost.into()),
-                None => Err(Failure::unknown_outcome("Abandon")),
-            }
-        }))
+        self.engine
+            .shielded(self.with(move |client, held| async move {
+                let response = client.abandon(request).await;
+                held.leave();
+                match response?.outcome {
+                    Some(Abandoned(_)) => Ok(Outcome::none()),
+                    Some(Lost(lost)) => Ok(lost.into()),
+                    None => Err(Failure::unknown_outcome("Abandon")),
+                }
+            }))
     }
 }
 

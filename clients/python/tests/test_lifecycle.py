@@ -7,6 +7,7 @@ import pickle
 from typing import Any
 
 import pytest
+import uvloop
 
 from claimlock import Claimlock, ErrorKind, LeaseLost, Loss, LossReason, Request, Response, errors, outcome
 from claimlock.testing import Service
@@ -75,7 +76,7 @@ class _LoopWithoutReaders(asyncio.SelectorEventLoop):
     add_reader = asyncio.AbstractEventLoop.add_reader
 
 
-@pytest.mark.parametrize("new_loop", [_LoopWithoutReaders, lambda: pytest.importorskip("uvloop").new_event_loop()])
+@pytest.mark.parametrize("new_loop", [_LoopWithoutReaders, uvloop.new_event_loop])
 def test_other_event_loops(claimlock_service: Service, async_claimlock_client, name: str, new_loop: Any) -> None:
     async def main() -> None:
         async with async_claimlock_client.lock(name), asyncio.timeout(0.1):

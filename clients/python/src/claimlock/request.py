@@ -112,7 +112,7 @@ class Request:
     """Defaults to the client's tenant."""
 
     def __post_init__(self) -> None:
-        if self.on_lease_over is not None:
+        if self.on_lease_over is not None and type(self.on_lease_over) is not OnLeaseOver:
             object.__setattr__(self, "on_lease_over", OnLeaseOver(self.on_lease_over))
 
 
@@ -158,4 +158,5 @@ class LockRequest:
     the end of a ``with`` block ends it early: it outlives its handle, its client and its process."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "mode", LockMode(self.mode))
+        if type(self.mode) is not LockMode:
+            object.__setattr__(self, "mode", LockMode(self.mode))

@@ -47,7 +47,7 @@ class RetryLoop:
             raise TypeError("on_error is never awaited: pass a synchronous function")
         self.connection = core.connection()
         self.report = on_error or (lambda error: log.warning("%s failed: %s", what, error, exc_info=error))
-        self.stop = stop or threading.Event()
+        self.stop, self._can_stop = stop or threading.Event(), stop is not None
         self.on_stop: Callable[[], object] = lambda: None
         """Interrupts the current attempt or term. Called on another thread."""
         self.backoff, self._max_backoff, self._delay = _INITIAL_BACKOFF, max_backoff, 0.0
@@ -106,17 +106,18 @@ class RetryLoop:
 
     @contextlib.contextmanager
     def watching_stop(self) -> Iterator[None]:
-        """An Event has no callbacks, so a thread waits for it. The thread exits shortly after the block."""
-        ended = threading.Event()
+        """An Event has no callbacks, so a thread waits for it. It outlives the block by at most a tenth of its time."""
+        ended, began = threading.Event(), clock.monotonic()
 
         def watch() -> None:
             while not ended.is_set():
-                if self.stop.wait(0.25):
+                if self.stop.wait(max((clock.monotonic() - began) / 10, 0.25)):
                     self.on_stop()
                     return
 
         try:
-            threading.Thread(target=watch, name="claimlock-stop", daemon=True).start()
+            if self._can_stop:
+                threading.Thread(target=watch, name="claimlock-stop", daemon=True).start()
             yield
         finally:
             ended.set()

@@ -100,8 +100,8 @@ def _block_greenlet(gevent: Any, hub: Any, op: Op, timeout: float) -> Any:
 
 
 async def outcome_of(op: Op) -> Any:
-    future = asyncio.get_running_loop().create_future()
-    cancel = on_loop(future.get_loop(), op, partial(wake, future))
+    future = (loop := asyncio.get_running_loop()).create_future()
+    cancel = on_loop(loop, op, partial(wake, future))
     try:
         return await future
     except BaseException:
