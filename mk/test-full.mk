@@ -153,7 +153,7 @@ doc: clients ## Build the API documentation in every language; warnings are erro
 	@$(needs) build
 	RUSTDOCFLAGS='-D warnings' cargo doc $(workspace) --no-deps --document-private-items
 	cd clients/typescript && npm run --silent doc
-	clients/python/.venv/bin/python -W error::UserWarning -m pdoc --output-directory target/doc/python claimlock \
+	clients/python/.venv/bin/python -W error::UserWarning -m pdoc --template-directory clients/python/pdoc --output-directory target/doc/python claimlock \
 		claimlock.testing claimlock.asgi claimlock.fastapi claimlock.django claimlock.wsgi claimlock.flask \
 		claimlock.celery claimlock.http.options '!claimlock.v1'
 

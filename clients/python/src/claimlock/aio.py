@@ -5,22 +5,23 @@ share a client. Cancelling a task cancels its call and rolls back any undelivere
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from functools import cached_property
 from types import TracebackType
-from typing import Any, Literal, cast
+from typing import Any, Literal, Self, cast
 
 from . import outcome
+from ._base import BaseClaim, BaseClient, BaseGroup, BaseLock, BaseLocks
 from ._core import election, group, waiting
-from ._core.client import Core, wait_cleanup
+from ._core.client import wait_cleanup
 from ._core.effects import steps
 from ._core.effects.call_step import CallStep
-from ._core.handles import ClaimCore, HandleRef
+from ._core.handles import HandleRef
 from ._core.held_lock import LockCore
 from ._core.idempotency import idempotency
 from ._core.lease.cancel_on_loss import CancelOnLoss
 from ._core.util import deferred
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Mode, Request, Response
-from .settings import Settings
 from .signals import AsyncLossSignal
 from .steps import NotFound
 lazy from .client import Claimlock
@@ -29,7 +30,7 @@ lazy from .v1 import coordination_pb2 as pb
 __all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "AsyncLockGroup", "AsyncTerm", "LockContext"]
 
 
-class AsyncClaimlock:
+class AsyncClaimlock(BaseClient):
     """The asynchronous client, with the same settings and behaviour as :class:`claimlock.Claimlock`.
 
     ``async with AsyncClaimlock() as client:`` closes it on exit.
@@ -37,53 +38,6 @@ class AsyncClaimlock:
     Raises:
         BadSettings: the settings are invalid.
     """
-
-    def __init__(
-        self,
-        endpoint: str | None = None,
-        *,
-        tenant: str | None = None,
-        credential: str | None = None,
-        credential_file: str | None = None,
-        ca_file: str | None = None,
-        client_cert_file: str | None = None,
-        client_key_file: str | None = None,
-        call_timeout: Duration | None = None,
-        traceparent: str | None = None,
-        pipeline: bool = False,
-        load_shedding: bool = True,
-        insecure: bool = False,
-    ) -> None:
-        self._core = Core.from_overrides(
-            endpoint=endpoint,
-            tenant=tenant,
-            credential=credential,
-            credential_file=credential_file,
-            ca_file=ca_file,
-            client_cert_file=client_cert_file,
-            client_key_file=client_key_file,
-            call_timeout=call_timeout,
-            traceparent=traceparent,
-            pipeline=pipeline,
-            load_shedding=load_shedding,
-            insecure=insecure,
-        )
-
-    @classmethod
-    def from_settings(cls, settings: Settings) -> AsyncClaimlock:
-        """Creates a client from these settings; see :meth:`claimlock.Claimlock.from_settings`."""
-        return cls._of(Core(settings))
-
-    @classmethod
-    def _of(cls, core: Core) -> AsyncClaimlock:
-        client = cls.__new__(cls)
-        client._core = core
-        return client
-
-    @property
-    def settings(self) -> Settings:
-        """The client's settings."""
-        return self._core.settings
 
     def as_sync(self) -> Claimlock:
         """Returns a synchronous client that shares this connection."""
@@ -232,7 +186,7 @@ class AsyncClaimlock:
 
         async def held() -> AsyncHeldLock:
             ref = await waiting.wait(self._core.acquire(lock, wait))
-            return AsyncHeldLock(self._core, ref, cancel_on_loss)
+            return AsyncHeldLock(ref, cancel_on_loss)
 
         return LockContext(held)
 
@@ -240,7 +194,7 @@ class AsyncClaimlock:
         """Takes over a fixed lock with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.adopt_lock`."""
 
         async def held() -> AsyncHeldLock:
-            return AsyncHeldLock(self._core, await waiting.wait(self._core.adopt(ticket)), cancel_on_loss)
+            return AsyncHeldLock(await waiting.wait(self._core.adopt(ticket)), cancel_on_loss)
 
         return LockContext(held)
 
@@ -336,73 +290,17 @@ class AsyncClaimlock:
     ) -> None:
         await self.close()
 
-    def __repr__(self) -> str:
-        return f"AsyncClaimlock({self.settings.endpoint!r}, tenant={self.settings.tenant!r})"
 
-
-class AsyncClaim:
+class AsyncClaim(BaseClaim):
     """A held claim. The asynchronous counterpart of :class:`claimlock.Claim`."""
 
-    def __init__(self, core: Core, ref: HandleRef[ClaimCore]) -> None:
-        self._core = core
-        self._ref = ref.mark_delivered()
-        self._claim = ref.held
-        self._lost = AsyncLossSignal(self._claim.loss)
-
-    @property
-    def key(self) -> str:
-        """The idempotency key."""
-        return self._claim.key
-
-    @property
-    def token(self) -> str:
-        """The holder's token."""
-        return self._claim.token
-
-    @property
-    def fencing_token(self) -> int:
-        """Increases with every grant of the key. Pass it to the systems that the work modifies."""
-        return self._claim.fencing_token
-
-    @property
-    def attempt(self) -> int:
-        """1 for the first grant of the key."""
-        return self._claim.attempt
-
-    @property
-    def taken_over(self) -> bool:
-        """Whether an earlier holder may have had an effect."""
-        return self._claim.taken_over
-
-    @property
-    def already_held(self) -> bool:
-        """Whether this token already held the claim, because the call was retried or the token is shared."""
-        return self._claim.already_held
-
-    @property
-    def checkpoint(self) -> bytes:
-        """The checkpoint saved by an earlier attempt, or empty."""
-        return self._claim.checkpoint
-
-    @property
+    @cached_property
     def lost(self) -> AsyncLossSignal:
         """Set while the claim is considered lost.
 
         A NOT_RENEWED claim can recover unless it was taken over. :meth:`complete` gives the definitive result.
         """
-        return self._lost
-
-    def raise_if_lost(self) -> None:
-        """Raises :class:`LeaseLost` if the claim is considered lost."""
-        self._claim.raise_if_lost()
-
-    def downstream_key(self, name: str) -> str:
-        """Derives a key that is the same on every attempt; see :meth:`claimlock.Claim.downstream_key`."""
-        return self._claim.downstream_key(name)
-
-    def reference(self, name: str) -> str:
-        """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
-        return self._claim.reference(name)
+        return AsyncLossSignal(self._claim.loss)
 
     async def once[Tx, T](
         self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
@@ -446,10 +344,6 @@ class AsyncClaim:
         """Abandons the claim; see :meth:`claimlock.Claim.abandon`."""
         await waiting.wait(self._claim.abandon(effect, reason, keep_checkpoint))
 
-    def leave(self) -> None:
-        """Stops renewing, so the claim is held until its lease expires."""
-        self._claim.leave()
-
     async def __aenter__(self) -> AsyncClaim:
         self._claim.is_running = True
         return self
@@ -461,65 +355,23 @@ class AsyncClaim:
         return False
 
 
-class AsyncHeldLock:
-    """A held lock. The asynchronous counterpart of :class:`claimlock.HeldLock`.
+class _AsyncLocks(BaseLocks):
+    """What a lock and a group share."""
 
-    ``async with`` releases it on exit. Losing the lock cancels the block, which raises :class:`LeaseLost` instead of
-    ``CancelledError``. With ``cancel_on_loss=False``, the block finishes first, and its own exception takes precedence.
-    """
-
-    def __init__(self, core: Core, ref: HandleRef[LockCore], cancel_on_loss: bool = True) -> None:
-        self._core = core
-        self._ref = ref.mark_delivered()
-        self._lock = ref.held
-        self._lost = AsyncLossSignal(self._lock.loss, ref)
+    def __init__(self, ref: HandleRef[LockCore], cancel_on_loss: bool = True) -> None:
+        super().__init__(ref)
         self._canceller = CancelOnLoss(self._lock.loss) if cancel_on_loss else None
 
-    @property
-    def resource(self) -> str:
-        """The lock's name as it was sent, so the hash of a non-ASCII or long name."""
-        return self._lock.resource
-
-    @property
-    def token(self) -> str:
-        """The holder's token."""
-        return self._lock.token
-
-    @property
-    def fencing_token(self) -> int:
-        """Increases with every acquisition. Pass it to the protected resource, which should reject lower tokens."""
-        return self._lock.fencing_token
-
-    @property
+    @cached_property
     def lost(self) -> AsyncLossSignal:
-        """Set when the server reports the lock lost, or its lease expires on the local clock."""
-        return self._lost
-
-    def raise_if_lost(self) -> None:
-        """Raises :class:`LeaseLost` if the lock is lost."""
-        self._lock.raise_if_lost()
+        """Set when a lock is lost, or its lease expires on the local clock. The rest of a group is left to expire."""
+        return AsyncLossSignal(self._lock.loss, self._ref)
 
     async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects a stale holder's transaction; see :meth:`claimlock.HeldLock.fence`."""
         await steps.fence(self._lock, tx, idle_timeout, is_async=True)
 
-    async def renew(self, lease: Duration | None = None) -> float:
-        """Extends the lease and returns the seconds left; see :meth:`claimlock.HeldLock.renew`."""
-        return await waiting.wait(self._lock.renew(lease))
-
-    def hand_over(self) -> str:
-        """Gives up a fixed lock and returns its ticket, without a call; see :meth:`claimlock.HeldLock.hand_over`."""
-        return self._lock.hand_over()
-
-    async def release(self) -> float:
-        """Releases the lock and returns the remaining ``hold_at_least``; see :meth:`claimlock.HeldLock.release`."""
-        return await waiting.wait(self._lock.release())
-
-    def leave(self) -> None:
-        """Stops renewing without releasing. The lock stays unavailable until its lease and lock delay expire."""
-        self._lock.leave()
-
-    async def __aenter__(self) -> AsyncHeldLock:
+    async def __aenter__(self) -> Self:
         self._lock.is_running = True
         if self._canceller:
             self._canceller.start()
@@ -537,6 +389,22 @@ class AsyncHeldLock:
         return False
 
 
+class AsyncHeldLock(_AsyncLocks, BaseLock):
+    """A held lock. The asynchronous counterpart of :class:`claimlock.HeldLock`.
+
+    ``async with`` releases it on exit. Losing the lock cancels the block, which raises :class:`LeaseLost` instead of
+    ``CancelledError``. With ``cancel_on_loss=False``, the block finishes first, and its own exception takes precedence.
+    """
+
+    async def renew(self, lease: Duration | None = None) -> float:
+        """Extends the lease and returns the seconds left; see :meth:`claimlock.HeldLock.renew`."""
+        return await waiting.wait(self._lock.renew(lease))
+
+    async def release(self) -> float:
+        """Releases the lock and returns the remaining ``hold_at_least``; see :meth:`claimlock.HeldLock.release`."""
+        return await waiting.wait(self._lock.release())
+
+
 class AsyncTerm:
     """One period of leadership, from :meth:`AsyncClaimlock.current_term`."""
 
@@ -548,17 +416,8 @@ class AsyncTerm:
         await steps.fence(self._lock, tx, idle_timeout, is_async=True)
 
 
-class AsyncLockGroup(group.GroupHandle):
+class AsyncLockGroup(_AsyncLocks, BaseGroup):
     """Several held locks. An ``async with`` block behaves as for :class:`AsyncHeldLock`."""
-
-    def __init__(self, locks: group.Group, cancel_on_loss: bool) -> None:
-        super().__init__(locks)
-        self.lost = AsyncLossSignal(self._lock.loss, self._ref)
-        self._canceller = CancelOnLoss(self._lock.loss) if cancel_on_loss else None
-
-    async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
-        """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
-        await steps.fence(self._lock, tx, idle_timeout, is_async=True)
 
     async def renew(self, lease: Duration | None = None) -> None:
         """Extends the lease of every lock; see :meth:`claimlock.HeldLock.renew`."""
@@ -567,21 +426,6 @@ class AsyncLockGroup(group.GroupHandle):
     async def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
         await waiting.wait(self._lock.release())
-
-    async def __aenter__(self) -> AsyncLockGroup:
-        self._lock.is_running = True
-        if self._canceller:
-            self._canceller.start()
-        return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> Literal[False]:
-        was_cancelled_here = self._canceller and self._canceller.stop(error)
-        lost = await wait_cleanup(self._lock.cleanup())
-        if was_cancelled_here:
-            lost = lost or self._lock.loss.error(self._lock.what)
-        if (was_cancelled_here or error is None) and lost is not None:
-            raise lost from None
-        return False
 
 
 class _Acquisition[H: (AsyncHeldLock, AsyncLockGroup)]:

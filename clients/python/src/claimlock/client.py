@@ -5,22 +5,22 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from dataclasses import replace
+from functools import cached_property
 from types import TracebackType
-from typing import Any, Literal, cast
+from typing import Any, Literal, Self, cast
 
 from . import outcome
+from ._base import BaseClaim, BaseClient, BaseGroup, BaseLock, BaseLocks
 from ._core import election, group, waiting
-from ._core.client import Core, run_cleanup
+from ._core.client import run_cleanup
 from ._core.effects import steps
 from ._core.effects.call_step import CallStep
 from ._core.effects.coroutines import block
-from ._core.handles import ClaimCore, HandleRef
 from ._core.held_lock import LockCore
 from ._core.idempotency import credentials, idempotency, transaction
 from ._core.util import deferred
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Mode, Request, Response
-from .settings import Settings
 from .signals import LossSignal
 from .steps import NotFound
 lazy from .aio import AsyncClaimlock
@@ -29,7 +29,7 @@ lazy from .v1 import coordination_pb2 as pb
 __all__ = ["Claim", "Claimlock", "HeldLock", "LockGroup", "Term"]
 
 
-class Claimlock:
+class Claimlock(BaseClient):
     """The synchronous client. Arguments override environment variables; see :class:`claimlock.Settings`.
 
     It is thread-safe and fork-safe: each process opens its own connection on its first call. ``with Claimlock() as
@@ -42,53 +42,6 @@ class Claimlock:
     Raises:
         BadSettings: the settings are invalid.
     """
-
-    def __init__(
-        self,
-        endpoint: str | None = None,
-        *,
-        tenant: str | None = None,
-        credential: str | None = None,
-        credential_file: str | None = None,
-        ca_file: str | None = None,
-        client_cert_file: str | None = None,
-        client_key_file: str | None = None,
-        call_timeout: Duration | None = None,
-        traceparent: str | None = None,
-        pipeline: bool = False,
-        load_shedding: bool = True,
-        insecure: bool = False,
-    ) -> None:
-        self._core = Core.from_overrides(
-            endpoint=endpoint,
-            tenant=tenant,
-            credential=credential,
-            credential_file=credential_file,
-            ca_file=ca_file,
-            client_cert_file=client_cert_file,
-            client_key_file=client_key_file,
-            call_timeout=call_timeout,
-            traceparent=traceparent,
-            pipeline=pipeline,
-            load_shedding=load_shedding,
-            insecure=insecure,
-        )
-
-    @classmethod
-    def from_settings(cls, settings: Settings) -> Claimlock:
-        """Creates a client from these settings. If ``CLAIMLOCK_TENANT`` is set, they must name a tenant."""
-        return cls._of(Core(settings))
-
-    @classmethod
-    def _of(cls, core: Core) -> Claimlock:
-        client = cls.__new__(cls)
-        client._core = core
-        return client
-
-    @property
-    def settings(self) -> Settings:
-        """The client's settings."""
-        return self._core.settings
 
     def as_async(self) -> AsyncClaimlock:
         """Returns an asynchronous client that shares this connection."""
@@ -281,7 +234,7 @@ class Claimlock:
         Raises:
             LockHeld, LeaseLost, CallFailed: as :meth:`lock`.
         """
-        return HeldLock(self._core, waiting.run(self._core.acquire(lock, wait)))
+        return HeldLock(waiting.run(self._core.acquire(lock, wait)))
 
     def adopt_lock(self, ticket: str) -> HeldLock:
         """Takes over a fixed lock with the ticket from :meth:`HeldLock.hand_over`, and renews it once.
@@ -293,7 +246,7 @@ class Claimlock:
             LeaseLost: the lock has expired or was released. It is never acquired anew.
             CallFailed: the call timed out or was rejected. The lock is not released.
         """
-        return HeldLock(self._core, waiting.run(self._core.adopt(ticket)))
+        return HeldLock(waiting.run(self._core.adopt(ticket)))
 
     def lock_all(self, resources: group.Resources, *, wait: Duration | None = None, **options: Any) -> LockGroup:
         """Acquires up to 1,000 locks in order within one ``wait``. On failure, releases all and raises like ``lock``.
@@ -405,11 +358,8 @@ class Claimlock:
     ) -> None:
         self.close()
 
-    def __repr__(self) -> str:
-        return f"Claimlock({self.settings.endpoint!r}, tenant={self.settings.tenant!r})"
 
-
-class Claim:
+class Claim(BaseClaim):
     """A held claim, renewed in the background until it is completed or abandoned.
 
     Leaving its ``with`` block abandons it, with effect NONE if the block raised :class:`NoEffect`, otherwise UNKNOWN.
@@ -417,70 +367,13 @@ class Claim:
     to store the result in the background.
     """
 
-    def __init__(self, core: Core, ref: HandleRef[ClaimCore]) -> None:
-        self._core = core
-        self._ref = ref.mark_delivered()
-        self._claim = ref.held
-        self._lost = LossSignal(self._claim.loss)
-
-    @property
-    def key(self) -> str:
-        """The idempotency key."""
-        return self._claim.key
-
-    @property
-    def token(self) -> str:
-        """The holder's token."""
-        return self._claim.token
-
-    @property
-    def fencing_token(self) -> int:
-        """Increases with every grant of the key. Pass it to the systems that the work modifies."""
-        return self._claim.fencing_token
-
-    @property
-    def attempt(self) -> int:
-        """1 for the first grant of the key."""
-        return self._claim.attempt
-
-    @property
-    def taken_over(self) -> bool:
-        """Whether an earlier holder may have had an effect."""
-        return self._claim.taken_over
-
-    @property
-    def already_held(self) -> bool:
-        """Whether this token already held the claim, because the call was retried or the token is shared."""
-        return self._claim.already_held
-
-    @property
-    def checkpoint(self) -> bytes:
-        """The checkpoint saved by an earlier attempt, or empty."""
-        return self._claim.checkpoint
-
-    @property
+    @cached_property
     def lost(self) -> LossSignal:
         """Set while the claim is considered lost.
 
         A NOT_RENEWED claim can recover unless it was taken over. :meth:`complete` gives the definitive result.
         """
-        return self._lost
-
-    def raise_if_lost(self) -> None:
-        """Raises :class:`LeaseLost` if the claim is considered lost."""
-        self._claim.raise_if_lost()
-
-    def downstream_key(self, name: str) -> str:
-        """Derives an idempotency key for a downstream service, such as a payment provider.
-
-        It is the same on every attempt: 64 hexadecimal digits derived from the tenant, scope, key and ``name``.
-        Raises :class:`UsageError` if no tenant is set: ``""`` and ``"default"`` give different keys for one claim.
-        """
-        return self._claim.downstream_key(name)
-
-    def reference(self, name: str) -> str:
-        """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
-        return self._claim.reference(name)
+        return LossSignal(self._claim.loss)
 
     def once[Tx, T](self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
         """Commits the writes of ``work(tx)`` at most once per key and name. Every attempt gets the same result.
@@ -577,10 +470,6 @@ class Claim:
         """
         waiting.run(self._claim.abandon(effect, reason, keep_checkpoint))
 
-    def leave(self) -> None:
-        """Stops renewing, so the claim is held until its lease expires. For results that could not be stored."""
-        self._claim.leave()
-
     def _abandon_unless_done(self, effect: Effect, reason: str) -> None:
         """Abandons the claim, unless it is settled or its work is done."""
         waiting.run(self._claim.end(effect, reason))
@@ -596,42 +485,13 @@ class Claim:
         return False
 
 
-class HeldLock:
-    """A held lock. Unless it has ``renew=False``, it is renewed in the background until it is released.
+class _Locks(BaseLocks):
+    """What a lock and a group share."""
 
-    Leaving its ``with`` block releases it, or raises :class:`LeaseLost` if it was lost and the block did not raise.
-    A dropped handle is left to expire, and logs an error unless it has ``renew=False``.
-    """
-
-    def __init__(self, core: Core, ref: HandleRef[LockCore]) -> None:
-        self._core = core
-        self._ref = ref.mark_delivered()
-        self._lock = ref.held
-        self._lost = LossSignal(self._lock.loss, ref)
-
-    @property
-    def resource(self) -> str:
-        """The lock's name as it was sent, so the hash of a non-ASCII or long name."""
-        return self._lock.resource
-
-    @property
-    def token(self) -> str:
-        """The holder's token."""
-        return self._lock.token
-
-    @property
-    def fencing_token(self) -> int:
-        """Increases with every acquisition. Pass it to the protected resource, which should reject lower tokens."""
-        return self._lock.fencing_token
-
-    @property
+    @cached_property
     def lost(self) -> LossSignal:
-        """Set when the server reports the lock lost, or its lease expires on the local clock."""
-        return self._lost
-
-    def raise_if_lost(self) -> None:
-        """Raises :class:`LeaseLost` if the lock is lost."""
-        self._lock.raise_if_lost()
+        """Set when a lock is lost, or its lease expires on the local clock. The rest of a group is left to expire."""
+        return LossSignal(self._lock.loss, self._ref)
 
     def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
         """Rejects a stale holder's transaction. Call it first in each transaction that the lock protects.
@@ -645,40 +505,7 @@ class HeldLock:
         """
         block(steps.fence(self._lock, tx, idle_timeout, is_async=False))
 
-    def renew(self, lease: Duration | None = None) -> float:
-        """Extends the lease to at least ``lease`` from now, by default the original one. Returns the seconds left.
-
-        Raises:
-            LeaseLost: the lock is lost, released or handed over, or it expired during the call.
-            CallFailed: the call failed. The lock stays valid until its lease expires.
-        """
-        return waiting.run(self._lock.renew(lease))
-
-    def hand_over(self) -> str:
-        """Returns a ticket for :meth:`Claimlock.adopt_lock`, without a call. Keep it secret: it holds the token.
-
-        This handle then no longer owns the lock, so :meth:`release` and the end of its block do nothing.
-
-        Raises:
-            ValueError: the lock was not acquired with ``renew=False``.
-            LeaseLost: the lock is lost, released or already handed over.
-        """
-        return self._lock.hand_over()
-
-    def release(self) -> float:
-        """Releases the lock. Returns the seconds for which it stays unavailable because of ``hold_at_least``.
-
-        Raises:
-            LeaseLost: the lock was no longer held. A lost fixed lock is not released, so its lock delay applies.
-            CallFailed: the call failed. The lock may stay held until its lease expires.
-        """
-        return waiting.run(self._lock.release())
-
-    def leave(self) -> None:
-        """Stops renewing without releasing. The lock stays unavailable until its lease and lock delay expire."""
-        self._lock.leave()
-
-    def __enter__(self) -> HeldLock:
+    def __enter__(self) -> Self:
         transaction.refuse_lock(lambda: run_cleanup(self._lock.cleanup()))
         self._lock.is_running = True
         return self
@@ -692,6 +519,32 @@ class HeldLock:
         return False
 
 
+class HeldLock(_Locks, BaseLock):
+    """A held lock. Unless it has ``renew=False``, it is renewed in the background until it is released.
+
+    Leaving its ``with`` block releases it, or raises :class:`LeaseLost` if it was lost and the block did not raise.
+    A dropped handle is left to expire, and logs an error unless it has ``renew=False``.
+    """
+
+    def renew(self, lease: Duration | None = None) -> float:
+        """Extends the lease to at least ``lease`` from now, by default the original one. Returns the seconds left.
+
+        Raises:
+            LeaseLost: the lock is lost, released or handed over, or it expired during the call.
+            CallFailed: the call failed. The lock stays valid until its lease expires.
+        """
+        return waiting.run(self._lock.renew(lease))
+
+    def release(self) -> float:
+        """Releases the lock. Returns the seconds for which it stays unavailable because of ``hold_at_least``.
+
+        Raises:
+            LeaseLost: the lock was no longer held. A lost fixed lock is not released, so its lock delay applies.
+            CallFailed: the call failed. The lock may stay held until its lease expires.
+        """
+        return waiting.run(self._lock.release())
+
+
 class Term:
     """One period of leadership, from :meth:`Claimlock.current_term`."""
 
@@ -703,17 +556,8 @@ class Term:
         block(steps.fence(self._lock, tx, idle_timeout, is_async=False))
 
 
-class LockGroup(group.GroupHandle):
+class LockGroup(_Locks, BaseGroup):
     """Several held locks. A ``with`` block behaves as for :class:`HeldLock`."""
-
-    @property
-    def lost(self) -> LossSignal:
-        """Set when any lock is lost. The others are then left to expire."""
-        return LossSignal(self._lock.loss, self._ref)
-
-    def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
-        """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
-        block(steps.fence(self._lock, tx, idle_timeout, is_async=False))
 
     def renew(self, lease: Duration | None = None) -> None:
         """Extends the lease of every lock; see :meth:`HeldLock.renew`."""
@@ -722,12 +566,3 @@ class LockGroup(group.GroupHandle):
     def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
         waiting.run(self._lock.release())
-
-    def __enter__(self) -> LockGroup:
-        transaction.refuse_lock(lambda: run_cleanup(self._lock.cleanup()))
-        self._lock.is_running = True
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if (lost := run_cleanup(self._lock.cleanup())) and error is None:
-            raise lost

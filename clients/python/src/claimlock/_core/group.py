@@ -13,8 +13,6 @@ from .held_lock import LockCore
 from .waiting import perform
 
 Resources = Iterable[str | LockRequest]
-type Group = tuple[HandleRef[LockCore], dict[str, int]]
-"""The locks, and the fencing token under each name as it was given. A name and its hashed form share one lock."""
 _MAX_NAMES_IN_MESSAGE = 10
 
 
@@ -38,7 +36,9 @@ def _filled(lock: LockRequest, options: dict[str, Any]) -> LockRequest:
     return replace(lock, **filled)
 
 
-async def acquire(core: Core, resources: Resources, options: dict[str, Any], wait: Duration | None) -> Group:
+async def acquire(
+    core: Core, resources: Resources, options: dict[str, Any], wait: Duration | None
+) -> HandleRef[LockCore]:
     locks, connection = _requests(resources, options), core.connection()
     sent = {lock.resource: _native.resource_name(lock.resource) for lock in locks}
     names = sorted(set(sent.values()))
@@ -50,18 +50,5 @@ async def acquire(core: Core, resources: Resources, options: dict[str, Any], wai
         what += f" and {len(names) - _MAX_NAMES_IN_MESSAGE} more"
     group = LockCore(connection, reply, what, is_fixed=not any(lock.renew for lock in locks), is_group=True)
     granted = {resource: token for resource, _, token, *_ in group.members}
-    return HandleRef(group), {name: granted[sent[name]] for name in sorted(sent, key=sent.__getitem__)}
-
-
-class GroupHandle:
-    """The part of a lock group's API that both clients share."""
-
-    def __init__(self, group: Group) -> None:
-        self._ref = group[0].mark_delivered()
-        self._lock = self._ref.held
-        self.fencing_tokens = group[1]
-        """The fencing token under each name as it was given. Tokens of different resources are not comparable."""
-
-    def raise_if_lost(self) -> None:
-        """Raises :class:`LeaseLost` if any lock is lost."""
-        self._lock.raise_if_lost()
+    group.fencing_tokens = {name: granted[sent[name]] for name in sorted(sent, key=sent.__getitem__)}
+    return HandleRef(group)

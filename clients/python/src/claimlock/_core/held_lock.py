@@ -58,6 +58,8 @@ async def adopt(connection: Connection, ticket: str) -> HandleRef[LockCore]:
 class LockCore(Held):
     """A held lock, or a group of them that are released or lost together."""
 
+    fencing_tokens: dict[str, int]
+    """For a group, by each name as it was given. A name and its hashed form share one lock."""
     _is_released = False
     """Whether the holder has released the lock or handed it over."""
 
