@@ -35,6 +35,13 @@ def test_close_keeps_a_running_lock(claimlock_service: Service, name: str, pipel
         assert client.try_lock(name)
 
 
+def test_client_and_handles_explain_pickling(claimlock_client: Claimlock, name: str) -> None:
+    with claimlock_client.lock(name) as lock:
+        for value in (claimlock_client, lock):
+            with pytest.raises(TypeError, match=r"cannot pickle or deep-copy .* in the other process"):
+                pickle.dumps(value)
+
+
 def test_call_that_races_with_close_gets_no_grant(claimlock_client: Claimlock, name: str, monkeypatch) -> None:
     """Nothing would renew the grant, or report its loss."""
     connection = claimlock_client._core.connection()

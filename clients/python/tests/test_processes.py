@@ -331,6 +331,29 @@ def test_exit_with_daemon_threads(claimlock_service: Service, claimlock_client: 
         eventually(lambda: not waiters(claimlock_service, name))
 
 
+@pytest.mark.parametrize("block", ["lock(name)", "begin(Request(name, on_lease_over='take_over')).claim"])
+def test_exit_with_suspended_generator(claimlock_service: Service, name: str, block: str) -> None:
+    program = f"""
+        def rows():
+            with Claimlock(endpoint).{block}:
+                yield
+        next(suspended := rows())
+        """
+    run(claimlock_service, name, program)
+
+
+def test_first_call_in_gevent_thread_pool(claimlock_service: Service, name: str) -> None:
+    """The hub of that thread stops running when the call returns. A dropped handle must still stop renewing."""
+    program = """
+        import gevent
+        client = Claimlock(endpoint)
+        gevent.get_hub().threadpool.apply(client.leader, [name])
+        client.lock(name, lease=1, lock_delay=0)
+        client.lock(name, wait=10).release()
+        """
+    run(claimlock_service, name, program, prelude=GEVENT)
+
+
 def test_exit_with_server_down(claimlock_service: Service, name: str) -> None:
     program = """
         from claimlock.testing import Proxy

@@ -1,8 +1,9 @@
 """The state behind a client, and its requests for claims and locks."""
 
+import sys
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 from .. import outcome
 from .._native import Grant
@@ -31,6 +32,9 @@ class Core:
         self._config = settings_rules.config_of(settings)
         # Threads may race to add an entry. A mutex could be inherited locked.
         self._connections: dict[runtime.Runtime | None, Connection] = {}
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("cannot pickle or deep-copy a Claimlock client: create one in the other process")
 
     @classmethod
     def from_overrides(cls, **overrides: object) -> Core:
@@ -88,7 +92,10 @@ class Core:
 def run_cleanup(cleanup: Work[object] | None) -> LeaseLost | None:
     """Runs the cleanup of a ``with`` block, whose call continues if this is interrupted. Returns the loss, if any."""
     try:
-        if cleanup is not None:
+        if cleanup is not None and sys.is_finalizing():
+            # The interpreter is closing a suspended generator. The client is closed, so the lease is left to expire.
+            cleanup.close()
+        elif cleanup is not None:
             waiting.run(cleanup)
     except LeaseLost as lost:
         return lost

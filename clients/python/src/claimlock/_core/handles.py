@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from .. import _native
 from ..errors import CallFailed, LeaseLost, Loss, LossReason, UsageError, WrongProcess
@@ -68,6 +68,9 @@ class Held:
     def __init__(self, connection: Connection, grant: _native.Grant) -> None:
         self.connection, self._grant = connection, grant
         self.loss = LossState(grant)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"cannot pickle or deep-copy {self.what}: acquire it in the other process, or hand a lock over")
 
     def mark_delivered(self) -> None:
         """Records that the grant reached the caller, so its work may have started. Until then it can be rolled back."""

@@ -74,8 +74,8 @@ def current() -> Runtime:
 
 def _start(runtime: Runtime) -> None:
     # OpenTelemetry's instrumentation of threads would give them the caller's span.
-    trace.detached(runtime.worker.thread.start)
-    trace.detached(runtime.telemetry.thread.start)
+    trace.detached(_start_thread, runtime.worker.thread)
+    trace.detached(_start_thread, runtime.telemetry.thread)
     # multiprocessing workers exit without running the handlers that they inherit.
     processes = sys.modules.get("multiprocessing.process")
     if processes is not None and processes.parent_process() is not None:
@@ -85,6 +85,19 @@ def _start(runtime: Runtime) -> None:
     eventlet = sys.modules.get("eventlet.patcher")
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
         _log.warning("eventlet is not supported: each call blocks every green thread. Use gevent or threads")
+
+
+def _start_thread(thread: threading.Thread) -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_module_patched("threading") or sys.modules["gevent"].get_hub().main_hub:
+        return thread.start()
+
+    def host() -> None:
+        thread.start()
+        thread.join()
+
+    # It would be a greenlet of this native thread, which may idle in gevent's pool or end, and then never run it.
+    monkey.get_original("_thread", "start_new_thread")(host, ())
 
 
 def at_exit() -> None:
