@@ -1,12 +1,12 @@
 //! Reads Python's requests into messages. The server validates their values.
 
 use claimlock_client::proto::{self, claim_request::Request as Fingerprint};
-use claimlock_client::{Lock, Request};
-use pyo3::exceptions::{PyTypeError, PyValueError};
+use claimlock_client::{Lock, Request, Settings, TlsFiles};
+use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDelta, PyFloat, PyString};
-use std::borrow::Cow;
+use pyo3::types::{PyBytes, PyDelta, PyFloat, PyMemoryView, PyString};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// In seconds. Effectively infinite, but small enough not to overflow any clock.
@@ -93,24 +93,97 @@ pub fn wait(seconds: Option<Seconds>) -> Duration {
     seconds.unwrap_or(Seconds(FOREVER)).unsigned()
 }
 
-/// Reads an attribute. A `TypeError` names it.
+/// `bytes`, a `bytearray`, a `memoryview`, or `None` for no bytes.
+pub struct Bytes(pub Vec<u8>);
+
+impl FromPyObject<'_, '_> for Bytes {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        if let Ok(bytes) = value.cast::<PyBytes>() {
+            Ok(Self(bytes.as_bytes().to_vec()))
+        } else if value.is_none() {
+            Ok(Self(Vec::new()))
+        } else if let Ok(buffer) = PyMemoryView::from(&value) {
+            buffer.call_method0("tobytes")?.extract()
+        } else {
+            let kind = value.get_type().name()?;
+            Err(PyTypeError::new_err(format!("expected bytes, got {kind}")))
+        }
+    }
+}
+
+/// Any object's truth value.
+struct Flag(bool);
+
+impl FromPyObject<'_, '_> for Flag {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        value.is_truthy().map(Self)
+    }
+}
+
+/// Adds the name of an argument to the error in its value.
+fn named(py: Python<'_>, name: &str, error: PyErr) -> PyErr {
+    let message = format!("invalid {name}: {}", error.value(py));
+    if error.is_instance_of::<PyTypeError>(py) {
+        PyTypeError::new_err(message)
+    } else if error.is_instance_of::<PyValueError>(py)
+        || error.is_instance_of::<PyOverflowError>(py)
+    {
+        PyValueError::new_err(message)
+    } else {
+        error
+    }
+}
+
+/// Reads an attribute.
 macro_rules! field {
     ($object:expr, $name:literal, $type:ty) => {{
-        let (py, value) = ($object.py(), $object.getattr(intern!($object.py(), $name))?);
+        let value = $object.getattr(intern!($object.py(), $name))?;
         value
             .extract::<$type>()
-            .map_err(|error| match error.is_instance_of::<PyTypeError>(py) {
-                true => PyTypeError::new_err(format!("invalid {}: {}", $name, error.value(py))),
-                false => error,
-            })?
+            .map_err(|error| named($object.py(), $name, error))?
     }};
+}
+
+/// Reads `claimlock.Settings`. Also returns whether to shed load.
+pub fn settings(given: &Bound<'_, PyAny>, insecure: bool) -> PyResult<(Settings, TlsFiles, bool)> {
+    let settings = Settings {
+        endpoint: field!(given, "endpoint", String),
+        tenant: field!(given, "tenant", Text).0,
+        // Python checks this, because its error names its own arguments.
+        allow_empty_tenant: true,
+        credential: field!(given, "credential", Option<String>).filter(|it| !it.is_empty()),
+        credential_file: field!(given, "credential_file", Option<PathBuf>),
+        insecure: Some(insecure),
+        call_timeout: field!(given, "call_timeout", Seconds).unsigned(),
+        pipeline: field!(given, "pipeline", Flag).0,
+        traceparent: field!(given, "traceparent", Option<String>).filter(|it| !it.is_empty()),
+        ..Settings::default()
+    };
+    let certificate = field!(given, "client_cert_file", Option<PathBuf>);
+    let files = TlsFiles {
+        ca: field!(given, "ca_file", Option<PathBuf>),
+        identity: certificate.zip(field!(given, "client_key_file", Option<PathBuf>)),
+    };
+    Ok((settings, files, field!(given, "load_shedding", Flag).0))
 }
 
 /// Also returns whether the client generates the token. `payload` is a field's name and its value.
 pub fn claim(
     request: &Bound<'_, PyAny>,
-    payload: Option<(&str, Cow<'_, [u8]>)>,
+    payload: Option<(String, Bound<'_, PyAny>)>,
 ) -> PyResult<(Request, bool)> {
+    let payload = payload.map(|(name, value)| match value.extract::<Bytes>() {
+        Ok(Bytes(bytes)) => Ok(match &*name {
+            "body" => Fingerprint::Body(bytes.into()),
+            "fingerprint" => Fingerprint::Fingerprint(bytes.into()),
+            _ => Fingerprint::JsonBody(bytes.into()),
+        }),
+        Err(error) => Err(named(request.py(), &name, error)),
+    });
     let mut message = proto::ClaimRequest {
         tenant: field!(request, "tenant", Text).0,
         scope: field!(request, "scope", Text).0,
@@ -120,11 +193,7 @@ pub fn claim(
         holder: field!(request, "holder", Text).0,
         lease: field!(request, "lease", Option<Seconds>).map(Seconds::to_wire),
         retention: field!(request, "retention", Option<Seconds>).map(Seconds::to_wire),
-        request: payload.map(|(name, value)| match (name, value.into_owned().into()) {
-            ("body", bytes) => Fingerprint::Body(bytes),
-            ("fingerprint", bytes) => Fingerprint::Fingerprint(bytes),
-            (_, bytes) => Fingerprint::JsonBody(bytes),
-        }),
+        request: payload.transpose()?,
         ..Default::default()
     };
     message.set_on_lease_over(match field!(request, "on_lease_over", String).as_str() {
@@ -135,14 +204,14 @@ pub fn claim(
     let is_generated = message.claim_token.is_empty();
     let claim = Request::from(message)
         .wait(wait(field!(request, "wait", Option<Seconds>)))
-        .end_on_close(is_set(request, intern!(request.py(), "end_on_close"))?);
+        .end_on_close(field!(request, "end_on_close", Flag).0);
     // Python filters a response's headers, because its middleware lets the application choose them.
     Ok((claim.replay_credentials(), is_generated))
 }
 
 /// Also returns whether the client generates the token.
 pub fn lock(request: &Bound<'_, PyAny>) -> PyResult<(Lock, bool)> {
-    let (py, lease) = (request.py(), field!(request, "lease", Option<Seconds>));
+    let lease = field!(request, "lease", Option<Seconds>);
     let mut message = proto::AcquireLockRequest {
         tenant: field!(request, "tenant", Text).0,
         resource: field!(request, "resource", Text).0,
@@ -159,8 +228,8 @@ pub fn lock(request: &Bound<'_, PyAny>) -> PyResult<(Lock, bool)> {
         _ => proto::LockMode::Exclusive,
     });
     let is_generated = message.lock_token.is_empty();
-    let mut lock = Lock::from(message).end_on_close(is_set(request, intern!(py, "end_on_close"))?);
-    if !is_set(request, intern!(py, "renew"))?
+    let mut lock = Lock::from(message).end_on_close(field!(request, "end_on_close", Flag).0);
+    if !field!(request, "renew", Flag).0
         && let Some(lease) = lease.filter(|lease| lease.0 >= 0.0)
     {
         lock = lock.fixed_lease(lease.unsigned());
@@ -174,23 +243,12 @@ pub fn response(response: &Bound<'_, PyAny>) -> PyResult<proto::StoredResponse> 
         let [name, value] = header?.extract::<[Bound<'_, PyAny>; 2]>()?;
         headers.push(proto::Header {
             name: name.extract::<Text>()?.0,
-            value: bytes(&value)?.into(),
+            value: value.extract::<Bytes>()?.0.into(),
         });
     }
     Ok(proto::StoredResponse {
         status: field!(response, "status", Option<i32>).unwrap_or_default(),
         headers,
-        body: bytes(&response.getattr(intern!(response.py(), "body"))?)?.into(),
+        body: field!(response, "body", Bytes).0.into(),
     })
-}
-
-fn bytes(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
-    Ok(value
-        .extract::<Option<Cow<'_, [u8]>>>()?
-        .unwrap_or_default()
-        .into_owned())
-}
-
-fn is_set(request: &Bound<'_, PyAny>, name: &Bound<'_, PyString>) -> PyResult<bool> {
-    request.getattr(name)?.is_truthy()
 }

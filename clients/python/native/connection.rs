@@ -9,66 +9,27 @@ use crate::op::Op;
 use crate::outcome::Outcome;
 use crate::port::Port;
 use claimlock_client::proto::{self, LockHolder};
-use claimlock_client::{
-    Acquisition, Attempt, BadSettings, Client, Failure, LockError, Settings, TlsFiles,
-};
+use claimlock_client::{Acquisition, Attempt, BadSettings, Client, Failure, LockError};
 use prost::Message as _;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use std::borrow::Cow;
-use std::path::PathBuf;
 use std::sync::Arc;
-
-/// `claimlock.Settings`.
-#[derive(FromPyObject)]
-struct Given {
-    endpoint: String,
-    tenant: Text,
-    credential: Option<String>,
-    credential_file: Option<PathBuf>,
-    ca_file: Option<PathBuf>,
-    client_cert_file: Option<PathBuf>,
-    client_key_file: Option<PathBuf>,
-    call_timeout: Seconds,
-    traceparent: Option<String>,
-    #[pyo3(from_py_with = is_truthy)]
-    pipeline: bool,
-    #[pyo3(from_py_with = is_truthy)]
-    load_shedding: bool,
-}
-
-fn is_truthy(value: &Bound<'_, PyAny>) -> PyResult<bool> {
-    value.is_truthy()
-}
+use std::time::Duration;
 
 /// Validated settings, with the contents of their files. Its client makes no call, so a forked child
 /// can copy it.
 #[pyclass(frozen, module = "claimlock._native")]
 pub struct Config {
     client: Client,
-    call_timeout: Seconds,
+    call_timeout: Duration,
 }
 
 #[pymethods]
 impl Config {
     #[new]
-    fn new(given: Given, insecure: bool) -> PyResult<Self> {
-        let settings = Settings {
-            endpoint: given.endpoint,
-            tenant: given.tenant.0,
-            // Python checks this, because its error names its own arguments.
-            allow_empty_tenant: true,
-            credential: given.credential.filter(|it| !it.is_empty()),
-            credential_file: given.credential_file,
-            insecure: Some(insecure),
-            pipeline: given.pipeline,
-            traceparent: given.traceparent.filter(|it| !it.is_empty()),
-            ..Settings::default()
-        };
-        let files = TlsFiles {
-            ca: given.ca_file,
-            identity: given.client_cert_file.zip(given.client_key_file),
-        };
+    fn new(given: &Bound<'_, PyAny>, insecure: bool) -> PyResult<Self> {
+        let (settings, files, sheds_load) = arguments::settings(given, insecure)?;
+        let call_timeout = settings.call_timeout;
         let client = Client::with_tls_files(settings, files).map_err(|error| {
             PyValueError::new_err(match error {
                 BadSettings::Plaintext { .. } => error
@@ -78,8 +39,8 @@ impl Config {
             })
         })?;
         Ok(Self {
-            client: client.with_load_shedding(given.load_shedding),
-            call_timeout: given.call_timeout,
+            client: client.with_load_shedding(sheds_load),
+            call_timeout,
         })
     }
 }
@@ -109,7 +70,7 @@ macro_rules! raw_call {
 impl Connection {
     #[new]
     fn new(config: &Config, telemetry: &Port, stall_limit: Seconds) -> Self {
-        let (call_timeout, stall_limit) = (config.call_timeout.unsigned(), stall_limit.unsigned());
+        let (call_timeout, stall_limit) = (config.call_timeout, stall_limit.unsigned());
         Self(Arc::new(Engine::new(
             &config.client,
             call_timeout,
@@ -128,10 +89,6 @@ impl Connection {
         payload: Option<(String, Bound<'_, PyAny>)>,
         may_queue: bool,
     ) -> PyResult<Op> {
-        let payload = match &payload {
-            Some((name, value)) => Some((name.as_str(), value.extract::<Cow<'_, [u8]>>()?)),
-            None => None,
-        };
         let ((request, has_own_token), engine) =
             (arguments::claim(request, payload)?, self.0.clone());
         self.0.interruptible(move |interrupts| async move {

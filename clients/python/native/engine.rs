@@ -81,21 +81,6 @@ pub fn closed() -> Loss {
     }
 }
 
-/// A thread that `spawn` starts inherits the mask. Its writes to a broken connection then cannot
-/// kill a program that has restored the signal's default action.
-fn with_sigpipe_blocked<T>(spawn: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
-    if cfg!(windows) {
-        return spawn();
-    }
-    Python::attach(|py| {
-        let signal = py.import("signal")?;
-        let mask = |how, set| signal.call_method1("pthread_sigmask", (signal.getattr(how)?, set));
-        let before = mask("SIG_BLOCK", [signal.getattr("SIGPIPE")?].into_pyobject(py)?)?;
-        let spawned = spawn();
-        mask("SIG_SETMASK", before).and(spawned)
-    })
-}
-
 impl Engine {
     pub fn new(
         client: &Client,
@@ -145,17 +130,12 @@ impl Engine {
         work()
     }
 
-    fn jobs(&self) -> PyResult<Jobs> {
-        if let Some(running) = &*locked(&self.running) {
-            return Ok(running.jobs.clone());
+    fn jobs(&self) -> io::Result<Jobs> {
+        let mut running = locked(&self.running);
+        if running.is_none() {
+            *running = Some(self.start()?);
         }
-        with_sigpipe_blocked(|| {
-            let mut running = locked(&self.running);
-            if running.is_none() {
-                *running = Some(self.start()?);
-            }
-            Ok(running.as_ref().expect("just started").jobs.clone())
-        })
+        Ok(running.as_ref().expect("just started").jobs.clone())
     }
 
     fn start(&self) -> io::Result<Running> {
@@ -172,6 +152,10 @@ impl Engine {
         thread::Builder::new()
             .name("claimlock".into())
             .spawn(move || {
+                // A write to a broken connection must not kill a program that has restored the
+                // signal's default action.
+                #[cfg(unix)]
+                let _ = nix::sys::signal::SigSet::from(nix::sys::signal::SIGPIPE).thread_block();
                 telemetry::send_to(telemetry);
                 let sink = runtime.block_on(async {
                     let sink = tokio::select! {

@@ -234,10 +234,9 @@ impl Grant {
             }))
     }
 
-    fn save_checkpoint(&self, data: std::borrow::Cow<'_, [u8]>) -> PyResult<Op> {
-        let data = data.into_owned();
+    fn save_checkpoint(&self, data: arguments::Bytes) -> PyResult<Op> {
         self.engine.call(self.with(move |_, held| async move {
-            let saved = claim(&held).save_checkpoint(data).await?;
+            let saved = claim(&held).save_checkpoint(data.0).await?;
             Ok(saved.map_or_else(Outcome::from, |()| Outcome::none()))
         }))
     }

@@ -6,10 +6,11 @@ import sys
 import threading
 import time
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
-from claimlock import AsyncClaimlock, Claimlock, LeaseLost, LockHeld, LockMode, LockRequest, LossReason
+from claimlock import AsyncClaimlock, Claimlock, LeaseLost, LockHeld, LockMode, LockRequest, LossReason, Request
 from claimlock.testing import Proxy, Service
 
 from .conftest import eventually
@@ -264,6 +265,24 @@ def test_released_lock_wakes_no_watcher(claimlock_client: Claimlock, name: str) 
         pass
     eventually(lock.lost.is_set)
     assert not lock.lost.wait(0.1)
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda client: client.lock("a", mode="shared", max_holders=2**40), "invalid max_holders"),
+        (lambda client: client.lock_all([1]), "name or a LockRequest, got int"),
+        (lambda client: client.idempotent("key", print), "expected a Request"),
+        (
+            lambda client: client.begin(Request("k", body="x", on_lease_over="take_over")),
+            "body: expected bytes, got str",
+        ),
+        (lambda client: Claimlock(tenant=3), "invalid tenant.*str"),
+    ],
+)
+def test_bad_argument_is_named(claimlock_client: Claimlock, call: Any, message: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=message):
+        call(claimlock_client)
 
 
 def test_unencodable_name(claimlock_client: Claimlock) -> None:

@@ -23,6 +23,8 @@ CONTESTS = [
     for holder, waiter in [("python", "java"), ("java", "python"), ("bare-java", "python"), ("python", "bare-java")]
 ]
 LOSERS = ["python", "java"]
+# gRPC instrumentation sees the streams of these. The Python client has spans only for the calls of a request.
+INSTRUMENTED = ["java", "bare-java"]
 
 
 def commands(directory):
@@ -108,12 +110,12 @@ def requests(deployment):
     """Runs the scenario. Returns each contest's holder and waiter, and each loser's request."""
     holders = [Request(deployment, contest[1], "-".join(contest)) for contest in CONTESTS]
     # The healthy requests open the KeepAlive streams, which then rotate.
-    until(lambda: all(deployment.spans(program, "/KeepAlive") for program in INSTANCES))
+    until(lambda: all(deployment.spans(program, "/KeepAlive") for program in INSTRUMENTED))
     losers = {program: Request(deployment, program, f"forced-{program}") for program in LOSERS}
     until(lambda: all(request.attempts() for request in [*holders, *losers.values()]))
     waiters = [Request(deployment, contest[2], "-".join(contest)) for contest in CONTESTS]
     until(lambda: all(len(waiter.attempts()) >= 3 for waiter in waiters), what="three rotations of each wait")
-    until(lambda: all(len(deployment.spans(program, "/KeepAlive")) >= 3 for program in INSTANCES))
+    until(lambda: all(len(deployment.spans(program, "/KeepAlive")) >= 3 for program in INSTRUMENTED))
     for program, loser in losers.items():
         endpoint = deployment.servers[INSTANCES[program]].endpoint
         result = claimlock("locks", "release", loser.name, "--yes", "--reason=test", "--endpoint", endpoint)
@@ -153,7 +155,9 @@ def test_a_healthy_trace_has_only_its_own_calls(deployment, requests, contest):
 
 @pytest.mark.parametrize("program", INSTANCES)
 def test_a_rotated_stream_is_a_trace_without_an_error(deployment, requests, program):
-    for span in deployment.spans(program, "/KeepAlive"):
+    spans = deployment.spans(program, "/KeepAlive")
+    assert bool(spans) == (program in INSTRUMENTED)
+    for span in spans:
         assert (span.parent_span_id, span.status.code) == (b"", span.status.STATUS_CODE_UNSET)
 
 

@@ -68,6 +68,8 @@ class Core:
 
     async def begin(self, request: Request) -> outcome.Attempt[HandleRef[ClaimCore]]:
         """Requests a claim."""
+        if isinstance(request, str):
+            raise TypeError("expected a Request, got a string: write Request(key, on_lease_over=...)")
         rules.required_policy(request.on_lease_over)
         rules.check_scope(request.scope)
         if not isinstance(request.scope, str | bytes):

@@ -28,6 +28,8 @@ def _requests(resources: Resources, options: dict[str, Any]) -> list[LockRequest
 
 
 def _filled(lock: LockRequest, options: dict[str, Any]) -> LockRequest:
+    if not isinstance(lock, LockRequest):
+        raise TypeError(f"expected a lock's name or a LockRequest, got {type(lock).__name__}")
     filled = {name: getattr(lock, name, None) or value for name, value in options.items()}
     # Unlike the other fields, renew is true when it is unset.
     filled["renew"] = lock.renew and options.get("renew", True)
