@@ -72,7 +72,9 @@ async fn schedule(steps: &[Step], refuses: bool) {
             client.retry(complete(&key, "a", b"done")).await;
             client.assert_replay("0").await;
             if has_ledger {
-                let settled = "SELECT FROM claimlock.timeline WHERE failover IS NULL AND cache_marker IS NOT NULL";
+                // The row also looks settled before the instance has noticed a switchover, but names the old timeline.
+                let settled = "SELECT FROM claimlock.timeline WHERE failover IS NULL AND cache_marker IS NOT NULL \
+                    AND timeline_id = ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint";
                 // A switchover is routine only once the ledger knows the current Redis process.
                 let info = redis.list("INFO server").await.concat();
                 let run_id = &info.split_once("run_id:").unwrap().1[..40];
