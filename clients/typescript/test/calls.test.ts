@@ -3,7 +3,6 @@ import { describe, it } from "node:test";
 import { Code, ConnectError } from "@connectrpc/connect";
 import { ClaimlockError } from "../src/errors.js";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
-import { downstreamKey } from "../src/idempotency/downstream-key.js";
 import { mayEndLeases } from "../src/lease/keep-alive.js";
 import { NotConnected, toClaimlockError } from "../src/transport/failure.js";
 import { Backoff, RetryBudget } from "../src/transport/rpc-client.js";
@@ -158,17 +157,5 @@ describe("time", () => {
     const waiting = errorOf(sleep(60_000, giveUp.signal));
     giveUp.abort();
     assert.equal((await waiting).name, "AbortError");
-  });
-});
-
-describe("downstream keys", () => {
-  it("match across clients", () => {
-    const vectors = [
-      ["", "", "43419f9ed987f5b9909d09ac6e4526033cb426a2956d22173958a8eed84acae1"],
-      ["acme", "user-7", "71e4b799932097f7c3bc79e01ca4c235cd32fc8ea7d6cd406ddeb584e0da3bcb"],
-    ] as const;
-    for (const [tenant, scope, expected] of vectors) {
-      assert.equal(downstreamKey(tenant, scope, "order-1001", "payment"), expected);
-    }
   });
 });

@@ -1,9 +1,7 @@
 import assert from "node:assert/strict";
-import { after, before, describe, it } from "node:test";
+import { describe, it } from "node:test";
 import {
   Cancelled,
-  type Claim,
-  Claimlock,
   ClaimlockError,
   LeaseLost,
   NoEffect,
@@ -13,29 +11,12 @@ import {
   StoredResponse,
   Uncertain,
 } from "../src/index.js";
-import { fixedTokens, type TestServer } from "../src/testing.js";
-import { errorOf, fired, service, unique } from "./support.js";
+import { fixedTokens } from "../src/testing.js";
+import { claimed, errorOf, fired, serverAndClient, unique } from "./support.js";
+
+const { client } = await serverAndClient();
 
 describe("claims", () => {
-  let running: TestServer;
-  let client: Claimlock;
-
-  before(async () => {
-    running = await service();
-    client = new Claimlock({ endpoint: running.endpoint });
-  });
-
-  after(async () => {
-    await client.close();
-    await running.stop();
-  });
-
-  const claimed = async (key: string, client_ = client, lease = 30_000): Promise<Claim> => {
-    const attempt = await client_.begin({ key, onLeaseOver: "takeOver", lease });
-    assert(attempt.outcome === "claimed");
-    return attempt.claim;
-  };
-
   it("runs once and replays", async () => {
     const key = unique("key");
     let runs = 0;
@@ -92,16 +73,8 @@ describe("claims", () => {
     assert.equal(stored.response?.text(), "7");
   });
 
-  it("completes if storeAs fails", async () => {
-    const key = unique("key");
-    const bug = new Error("a bug");
-    const reference = { storeAs: () => Promise.reject(bug), restore: () => 1 };
-    const error = await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 1, reference));
-    assert(error instanceof NotStored);
-    assert.deepEqual([error.completed, error.result, error.cause], [true, 1, bug]);
-  });
-
   for (const [what, failure] of [
+    ["an error is thrown", new Error("a bug")],
     ["a call fails", new ClaimlockError("UNAVAILABLE", "no answer")],
     ["a lock is lost", new LeaseLost("TAKEN_OVER", "a lock of its own")],
   ] as const) {
@@ -127,24 +100,11 @@ describe("claims", () => {
     assert.deepEqual([error.afterWork, error.result, error.reason], [true, 1, "RELEASED"]);
   });
 
-  it("a retry sees the earlier effect", async () => {
-    const key = unique("key");
-    const failed = new Error("a bug");
-    assert.equal(
-      await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => Promise.reject(failed))),
-      failed,
-    );
-    const declined = new NoEffect("the card was declined");
-    const second = client.idempotent({ key, onLeaseOver: "takeOver" }, (claim) => {
-      assert.deepEqual([claim.attempt, claim.takenOver], [2, true]);
-      throw declined;
-    });
-    assert.equal(await errorOf(second), declined);
-
-    const other = unique("key");
-    await errorOf(client.idempotent({ key: other, onLeaseOver: "takeOver" }, () => Promise.reject(declined)));
-    const { value } = await client.idempotent({ key: other, onLeaseOver: "takeOver" }, (claim) => claim.takenOver);
-    assert.equal(value, false);
+  it("rethrows the work's own error", async () => {
+    const request = { key: unique("key"), onLeaseOver: "takeOver" } as const;
+    for (const failure of [new Error("a bug"), new NoEffect("the card was declined")]) {
+      assert.equal(await errorOf(client.idempotent(request, () => Promise.reject(failure))), failure);
+    }
   });
 
   it("nested NoEffect keeps the claim", async () => {
@@ -175,13 +135,6 @@ describe("claims", () => {
     assert(error instanceof NotStored, String(error));
     assert.deepEqual([error.completed, error.result], [true, big]);
     assert((error.cause as ClaimlockError).reason === "TOO_LARGE");
-    assert((await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 2))) instanceof ResponseGone);
-  });
-
-  it("completes a non-JSON result", async () => {
-    const key = unique("key");
-    const error = await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => Symbol()));
-    assert(error instanceof NotStored);
     assert((await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 2))) instanceof ResponseGone);
   });
 
@@ -223,10 +176,10 @@ describe("claims", () => {
   it("abandons an unsettled claim", async () => {
     const key = unique("key");
     {
-      await using claim = await claimed(key);
+      await using claim = await claimed(client, { key, onLeaseOver: "takeOver", lease: 30_000 });
       assert.equal(claim.attempt, 1);
     }
-    const next = await claimed(key);
+    const next = await claimed(client, { key, onLeaseOver: "takeOver", lease: 30_000 });
     assert.deepEqual([next.attempt, next.takenOver], [2, true]);
     await next.complete();
     assert((await errorOf(client.idempotent({ key, onLeaseOver: "takeOver" }, () => 1))) instanceof ResponseGone);
@@ -235,7 +188,7 @@ describe("claims", () => {
   it("accepts custom and fixed tokens", async () => {
     const key = unique("key");
     using tokens = fixedTokens("claims-test");
-    const claim = await claimed(key);
+    const claim = await claimed(client, { key, onLeaseOver: "takeOver", lease: 30_000 });
     assert.equal(claim.token, "claims-test-0000000000000001");
     const again = await client.begin({ key, onLeaseOver: "takeOver", token: tokens.made[0] });
     assert(again.outcome === "claimed");

@@ -6,8 +6,7 @@ import * as errors from "../src/errors.js";
 import { idempotency } from "../src/express.js";
 import { withIdempotency } from "../src/fetch.js";
 import { PACKAGE, unique } from "./support.js";
-import { listen } from "./web/adapters.js";
-import { world } from "./web/support.js";
+import { listen, world } from "./web/support.js";
 
 const directory = mkdtempSync(`${PACKAGE}dist/copy-`);
 after(() => rmSync(directory, { recursive: true }));

@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { after, test } from "node:test";
+import { test } from "node:test";
 import { Injectable, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import { Cron } from "@nestjs/schedule";
@@ -8,24 +8,13 @@ import { ClaimlockModule, Locked } from "../src/nest.js";
 import { startClaimlock } from "../src/testing.js";
 import { storedResponseToWire } from "../src/transport/wire.js";
 import { stringify } from "../src/util/extended-json.js";
-import { errorOf, service, unique } from "./support.js";
+import { claimed, errorOf, serverAndClient, unique } from "./support.js";
 
-const server = await service();
-const client = new Claimlock({ endpoint: server.endpoint });
-after(async () => {
-  await client.close();
-  await server.stop();
-});
+const { running: server, client } = await serverAndClient();
 
 const never = () => assert.fail("the work must not run");
 const refused = (message: RegExp) => ({ kind: "INVALID", nothingHappened: true, message });
 const newRequest = (more: object = {}): ClaimRequest => ({ key: unique("key"), onLeaseOver: "markUncertain", ...more });
-
-async function claimed(request = newRequest(), by = client) {
-  const attempt = await by.begin(request);
-  assert(attempt.outcome === "claimed");
-  return attempt.claim;
-}
 
 test("a claim needs a policy", async () => {
   const missing = refused(/"markUncertain".*"takeOver".*0\.7\.0/);
@@ -53,7 +42,7 @@ test("a scope that identifies nobody is refused", async () => {
 
 test("every call refuses a misspelt option", async () => {
   const typo = { tpyo: 1 } as never;
-  await using claim = await claimed();
+  await using claim = await claimed(client, newRequest());
   await using lock = await client.lock(unique("lock"), { lease: 60_000, renew: false });
   await using group = await client.lockAll([unique("lock")], { lease: 60_000, renew: false });
   for (const call of [
@@ -90,10 +79,10 @@ test("every call refuses a misspelt option", async () => {
 });
 
 test("downstreamKey needs a tenant, and an empty one keeps its values", async () => {
-  await using claim = await claimed();
+  await using claim = await claimed(client, newRequest());
   assert.throws(() => claim.downstreamKey("payment"), refused(/tenant: ""/));
   await using named = new Claimlock({ endpoint: server.endpoint, tenant: "" });
-  await using known = await claimed(newRequest({ key: "order-1001" }), named);
+  await using known = await claimed(named, newRequest({ key: "order-1001" }));
   assert.equal(known.downstreamKey("payment"), "43419f9ed987f5b9909d09ac6e4526033cb426a2956d22173958a8eed84acae1");
 });
 
@@ -129,7 +118,7 @@ test("only the first caller receives a response's credentials", async () => {
   const encoded = new StoredResponse(0, await stringify(fetched()).text, [["content-type", type]]);
   for (const response of [new StoredResponse(201, "", headers), encoded]) {
     const request = newRequest();
-    await using claim = await claimed(request);
+    await using claim = await claimed(client, request);
     await client.complete({ key: claim.key, claimToken: claim.token, response: storedResponseToWire(response) });
     assert.deepEqual(valuesOf((await client.idempotent<Result>(request, never)).value), ["kept"]);
   }

@@ -1,31 +1,14 @@
 import assert from "node:assert/strict";
 import { connect, createServer, type Server, type Socket } from "node:net";
-import { after, before, describe, it } from "node:test";
+import { describe, it } from "node:test";
 import { Claimlock, ClaimlockError, LeaseLost, NotStored, StoredResponse } from "../src/index.js";
-import { fixedTokens, TestProxy, type TestServer } from "../src/testing.js";
-import { errorOf, fired, freePort, pause, service, unique, until } from "./support.js";
+import { fixedTokens, TestProxy } from "../src/testing.js";
+import { claimed, errorOf, fired, freePort, pause, serverAndClient, unique, until } from "./support.js";
+
+// `direct` bypasses the proxy.
+const { running, client: direct } = await serverAndClient();
 
 describe("interrupted claims and locks", () => {
-  let running: TestServer;
-  /** A client that bypasses the proxy. */
-  let direct: Claimlock;
-
-  before(async () => {
-    running = await service();
-    direct = new Claimlock({ endpoint: running.endpoint });
-  });
-
-  after(async () => {
-    await direct.close();
-    await running.stop();
-  });
-
-  const claimed = async (client: Claimlock, request: Parameters<Claimlock["begin"]>[0]) => {
-    const attempt = await client.begin(request);
-    assert(attempt.outcome === "claimed");
-    return attempt.claim;
-  };
-
   const isReplayed = async (key: string) => {
     const attempt = await direct.begin({ key, onLeaseOver: "takeOver" });
     if (attempt.outcome === "claimed") {

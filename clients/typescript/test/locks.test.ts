@@ -1,24 +1,13 @@
 import assert from "node:assert/strict";
-import { after, before, describe, it } from "node:test";
+import { after, describe, it } from "node:test";
 import { Claimlock, type HeldLock, LeaseLost, type LockOptions } from "../src/index.js";
-import type { TestServer } from "../src/testing.js";
-import { errorOf, fired, pause, service, stall, unique, until } from "./support.js";
+import { errorOf, fired, pause, serverAndClient, stall, unique, until } from "./support.js";
+
+const { running, client } = await serverAndClient();
 
 describe("locks", () => {
-  let running: TestServer;
-  let client: Claimlock;
-  let other: Claimlock;
-
-  before(async () => {
-    running = await service();
-    client = new Claimlock({ endpoint: running.endpoint });
-    other = new Claimlock({ endpoint: running.endpoint });
-  });
-
-  after(async () => {
-    await Promise.all([client.close(), other.close()]);
-    await running.stop();
-  });
+  const other = new Claimlock({ endpoint: running.endpoint });
+  after(() => other.close());
 
   const acquired = async (...asked: Parameters<Claimlock["tryLock"]>) => {
     const lock = await client.tryLock(...asked);
@@ -187,11 +176,22 @@ describe("locks", () => {
   it("expires during an event loop stall", async () => {
     const lock = await acquired(unique("resource"), { lease: 1500 });
     const { signal } = lock;
+    const heard: unknown[] = [];
+    signal.addEventListener("abort", () => heard.push(signal.reason));
     assert.equal(signal.aborted, false);
     stall(1600);
     // No timer has fired yet, but a check still reports the loss.
     assert.equal(signal.aborted, true);
+    assert(signal.reason instanceof LeaseLost);
     assert.equal((lock.signal.reason as LeaseLost).reason, "NOT_RENEWED");
+    assert.throws(() => signal.throwIfAborted(), LeaseLost);
+    assert.equal(heard.length, 1);
+    assert.equal(AbortSignal.any([signal]).aborted, true);
+
+    const thrown = (await acquired(unique("resource"), { lease: 1500 })).signal;
+    thrown.throwIfAborted();
+    stall(1600);
+    assert.throws(() => thrown.throwIfAborted(), LeaseLost);
 
     const unasked = await acquired(unique("resource"), { lease: 1500, lockDelay: 0 });
     const lost = fired(unasked.signal);

@@ -1,7 +1,10 @@
+import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
+import { after } from "node:test";
 import { fileURLToPath } from "node:url";
+import { type Claim, Claimlock, type ClaimRequest } from "../src/index.js";
 import { reservePort } from "../src/testing/ports.js";
 import { startClaimlock, type TestServer, type TestServerOptions } from "../src/testing.js";
 
@@ -18,6 +21,24 @@ export async function service(options: TestServerOptions = {}): Promise<TestServ
   const server = await startClaimlock({ command: BINARY, timeout: 60_000, ...options });
   servers.push(server);
   return server;
+}
+
+/** A server and a client with default settings, which stop after the tests of the file. */
+export async function serverAndClient(): Promise<{ running: TestServer; client: Claimlock }> {
+  const running = await service();
+  const client = new Claimlock({ endpoint: running.endpoint });
+  after(async () => {
+    await client.close();
+    await running.stop();
+  });
+  return { running, client };
+}
+
+/** Begins a claim that must be granted. */
+export async function claimed(client: Claimlock, request: ClaimRequest): Promise<Claim> {
+  const attempt = await client.begin(request);
+  assert(attempt.outcome === "claimed");
+  return attempt.claim;
 }
 
 /** A port that stays reserved until this process exits. It refuses connections while no server listens on it. */

@@ -3,13 +3,13 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { Readable } from "node:stream";
-import { after, before, describe, it } from "node:test";
+import { describe, it } from "node:test";
 import { runInNewContext } from "node:vm";
 import { gzipSync } from "node:zlib";
-import { Claimlock, Mismatch, NotStored, ResponseGone, StoredResponse, Uncertain } from "../src/index.js";
-import type { TestServer } from "../src/testing.js";
-import { errorOf, service, unique } from "./support.js";
+import { Mismatch, NotStored, ResponseGone, StoredResponse, Uncertain } from "../src/index.js";
+import { errorOf, serverAndClient, unique } from "./support.js";
 
+const { client } = await serverAndClient();
 const never = () => assert.fail("the work must not run");
 
 class Money {
@@ -34,17 +34,6 @@ async function* generateAsync() {
 }
 
 describe("values of idempotent work", () => {
-  let running: TestServer;
-  let client: Claimlock;
-  before(async () => {
-    running = await service();
-    client = new Claimlock({ endpoint: running.endpoint });
-  });
-  after(async () => {
-    await client.close();
-    await running[Symbol.asyncDispose]();
-  });
-
   async function firstAndReplay<T>(work: () => T | Promise<T>): Promise<T[]> {
     const request = { key: unique("key"), onLeaseOver: "takeOver" } as const;
     return [(await client.idempotent(request, work)).value, (await client.idempotent<T>(request, never)).value];
@@ -119,6 +108,7 @@ describe("values of idempotent work", () => {
   });
 
   for (const [name, work] of Object.entries<() => unknown>({
+    "a symbol": () => Symbol(),
     "a Node stream": () => Readable.from(["a"]),
     "a web stream": () => new ReadableStream(),
     "an iterator": () => [1].values(),

@@ -6,8 +6,8 @@ import { transaction } from "../../conformance/transaction.js";
 import { type Database, NOT_FOUND, Resumable, type ResumableSteps, Resumer } from "../../src/effects.js";
 import { CallPending, Uncertain } from "../../src/index.js";
 import { unique } from "../support.js";
-import { adapters, type Handler, listen } from "../web/adapters.js";
-import { kindOf, world } from "../web/support.js";
+import { adapters, type Handler } from "../web/adapters.js";
+import { kindOf, listen, world } from "../web/support.js";
 import { claimed, executor, makeDue, never, postgres, timesOut } from "./support.js";
 
 const { url, pool } = await postgres();

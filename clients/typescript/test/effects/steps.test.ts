@@ -7,8 +7,8 @@ import { type StepContext, StepRunner } from "../../src/effects/steps.js";
 import { type Fence, requireClaim, type SqlExecutor } from "../../src/effects.js";
 import { CallPending, type Claim, InFlight, LeaseLost, NoEffect, Uncertain } from "../../src/index.js";
 import { unique } from "../support.js";
-import { adapters, type Handler, listen } from "../web/adapters.js";
-import { gate, kindOf, world } from "../web/support.js";
+import { adapters, type Handler } from "../web/adapters.js";
+import { gate, kindOf, listen, world } from "../web/support.js";
 import { claimed, executor, never, postgres, timesOut } from "./support.js";
 
 const { pool } = await postgres();

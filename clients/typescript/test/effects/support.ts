@@ -19,8 +19,7 @@ import {
   Mismatch,
 } from "../../src/index.js";
 import { PACKAGE, unique } from "../support.js";
-import { listen } from "../web/adapters.js";
-import { gate, kindOf } from "../web/support.js";
+import { gate, kindOf, listen } from "../web/support.js";
 
 export const never = () => assert.fail("this callback must not run");
 export const timesOut = {

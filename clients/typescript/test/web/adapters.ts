@@ -1,7 +1,5 @@
-import { randomUUID } from "node:crypto";
 import type { RequestListener } from "node:http";
 import { createRequire } from "node:module";
-import type { TestContext } from "node:test";
 import { getRequestListener } from "@hono/node-server";
 import { Controller, Module, Post, type Type } from "@nestjs/common";
 import { type AbstractHttpAdapter, NestFactory } from "@nestjs/core";
@@ -14,7 +12,6 @@ import { type IdempotencyHandle, type IdempotencyOptions, idempotency, idempoten
 import { idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency, idempotencyClaim, withIdempotency } from "../../src/fetch.js";
 import { ClaimlockModule, IdempotencyClaim, Idempotent } from "../../src/nest.js";
-import { type Sending, send, serve } from "./support.js";
 
 export const express4: typeof express = createRequire(import.meta.url)("express4");
 
@@ -22,14 +19,6 @@ export type Options = IdempotencyOptions<unknown>;
 export type Handler = (claim: IdempotencyHandle | undefined) => Promise<Response>;
 /** Serves `POST /` behind one or two layers of middleware. */
 type Adapter = (handler: Handler, inner: Options, outer?: Options) => Promise<RequestListener>;
-
-/** Serves an application until the test ends. The returned function sends requests, by default all with the same key. */
-export async function listen(t: TestContext, listener: RequestListener) {
-  const { port, close } = await serve(listener);
-  t.after(close);
-  const key = randomUUID();
-  return (sending: Sending = {}) => send(port, { key, ...sending });
-}
 
 export async function fastifyListener(app: FastifyInstance): Promise<RequestListener> {
   await app.ready();

@@ -1,31 +1,22 @@
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import type http from "node:http";
 import http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 import { type TestContext, test } from "node:test";
-import express, { type Request, type RequestHandler } from "express";
-import { type IdempotencyEvent, type IdempotencyOptions, idempotency } from "../../src/express.js";
+import type { Request, RequestHandler } from "express";
+import type { IdempotencyEvent } from "../../src/express.js";
 import { completeLater } from "../../src/idempotency/completion-retry.js";
 import { type Claim, Claimlock, ClaimlockError, LeaseLost, StoredResponse } from "../../src/index.js";
-import { eventually, kindOf, send, serve, world } from "./support.js";
+import { expressIn, kindOf, type Overrides, retryUntil, type Sender, world } from "./support.js";
 
 const here = world();
+const { serveRoute } = expressIn(here);
 
-/** An application with one handler under the middleware. */
-function app(options: Partial<IdempotencyOptions<Request>>, handler: RequestHandler) {
-  const whole = { client: here.client, onLeaseOver: "takeOver", shared: true, ...options };
-  return express()
-    .set("env", "test")
-    .post("/", idempotency(whole as IdempotencyOptions<Request>), handler);
-}
-
-/** Serves an application until the test ends. */
-async function served(t: TestContext, handler: http.RequestListener): Promise<{ readonly port: number }> {
-  const server = await serve(handler);
-  t.after(server.close);
-  return server;
+/** Serves a handler that counts its runs. */
+async function counting(t: TestContext, options: Overrides): Promise<{ post: Sender; runs: () => number }> {
+  let runs = 0;
+  const handler: RequestHandler = (_req, res) => void res.json({ runs: ++runs });
+  return { post: await serveRoute(t, options, handler), runs: () => runs };
 }
 
 test("a storedStatuses error settles the key", async (t) => {
@@ -33,15 +24,10 @@ test("a storedStatuses error settles the key", async (t) => {
   const storedStatuses = () => {
     throw new Error("no status");
   };
-  let runs = 0;
-  const server = await served(
-    t,
-    app({ storedStatuses, onStoreError: (event) => told.push(event) }, (_req, res) => void res.json({ runs: ++runs })),
-  );
-  const key = randomUUID();
-  const first = await send(server.port, { key });
+  const { post } = await counting(t, { storedStatuses, onStoreError: (event) => told.push(event) });
+  const first = await post();
   assert.equal(first.status, 200);
-  const second = await send(server.port, { key });
+  const second = await post();
   assert.ok(second.isReplay);
   assert.deepEqual(second.bytes, first.bytes);
   assert.deepEqual(
@@ -51,22 +37,17 @@ test("a storedStatuses error settles the key", async (t) => {
 });
 
 test("a failed restore never fails open", async (t) => {
-  let runs = 0;
-  const options: Partial<IdempotencyOptions<Request>> = {
+  const options: Overrides = {
     failOpen: true,
     storeAs: () => ({ order: 1 }),
     restore: () => {
       throw new ClaimlockError("UNAVAILABLE", "another service of this kind is away");
     },
   };
-  const server = await served(
-    t,
-    app(options, (_req, res) => void res.json({ runs: ++runs })),
-  );
-  const key = randomUUID();
-  assert.equal((await send(server.port, { key })).status, 200);
-  assert.equal((await send(server.port, { key })).status, 500);
-  assert.equal(runs, 1);
+  const { post, runs } = await counting(t, options);
+  assert.equal((await post()).status, 200);
+  assert.equal((await post()).status, 500);
+  assert.equal(runs(), 1);
 });
 
 test("an unknown outcome never fails open", async (t) => {
@@ -84,20 +65,11 @@ test("an unknown outcome never fails open", async (t) => {
   service.listen(0, "127.0.0.1");
   await once(service, "listening");
   const endpoint = `http://127.0.0.1:${(service.address() as AddressInfo).port}`;
-  const client = new Claimlock({ endpoint, callTimeout: 2_000 });
-  try {
-    let runs = 0;
-    const server = await served(
-      t,
-      app({ client, failOpen: true }, (_req, res) => void res.json({ runs: ++runs })),
-    );
-    const answer = await send(server.port);
-    assert.equal(kindOf(answer), "unavailable");
-    assert.equal(runs, 0);
-  } finally {
-    await client.close();
-    service.close();
-  }
+  t.after(() => void service.close());
+  await using client = new Claimlock({ endpoint, callTimeout: 2_000 });
+  const { post, runs } = await counting(t, { client, failOpen: true });
+  assert.equal(kindOf(await post()), "unavailable");
+  assert.equal(runs(), 0);
 });
 
 for (const [error, status, kind, retryAfter] of [
@@ -106,10 +78,12 @@ for (const [error, status, kind, retryAfter] of [
 ] as const) {
   test(`${error.message} does not fail open`, async (t) => {
     const client = { begin: () => Promise.reject(error) } as unknown as Claimlock;
-    let runs = 0;
-    const route = app({ client, failOpen: true }, (_req, res) => void res.json({ runs: ++runs }));
-    const reply = await send((await served(t, route)).port);
-    assert.deepEqual([reply.status, kindOf(reply), reply.headers["retry-after"], runs], [status, kind, retryAfter, 0]);
+    const { post, runs } = await counting(t, { client, failOpen: true });
+    const reply = await post();
+    assert.deepEqual(
+      [reply.status, kindOf(reply), reply.headers["retry-after"], runs()],
+      [status, kind, retryAfter, 0],
+    );
   });
 }
 
@@ -121,12 +95,9 @@ test("an outage warns once without a hook", async (t) => {
   const hear = ({ name, message }: Error) => name === "ClaimlockWarning" && warnings.push(message);
   process.on("warning", hear);
   t.after(() => process.off("warning", hear));
-  const server = await served(
-    t,
-    app({ client: { begin } as unknown as Claimlock }, (_req, res) => void res.json({})),
-  );
-  assert.equal(kindOf(await send(server.port)), "unavailable");
-  assert.equal(kindOf(await send(server.port)), "unavailable");
+  const { post } = await counting(t, { client: { begin } as unknown as Claimlock });
+  assert.equal(kindOf(await post()), "unavailable");
+  assert.equal(kindOf(await post()), "unavailable");
   assert.equal(warnings.length, 1);
   assert.match(String(warnings[0]), /unavailable.*nobody is there/);
 });
@@ -170,19 +141,11 @@ test("Complete is retried after a reclaim", async (t) => {
   };
   // The abandoned token is spent, so the second claim uses a new one.
   const client = { begin: (request) => begin({ ...request, token: undefined }) } as Claimlock;
-  let runs = 0;
-  const server = await served(
-    t,
-    app({ client, lease: 60_000 }, (_req, res) => void res.json({ runs: ++runs })),
-  );
-  const key = randomUUID();
-  assert.equal(kindOf(await send(server.port, { key })), "not-stored");
-  const replay = await eventually("it is stored", async () => {
-    const answer = await send(server.port, { key });
-    return answer.status === 200 && answer;
-  });
+  const { post, runs } = await counting(t, { client, lease: 60_000 });
+  assert.equal(kindOf(await post()), "not-stored");
+  const replay = await retryUntil(post, 200);
   assert.ok(replay.isReplay);
-  assert.equal(runs, 1);
+  assert.equal(runs(), 1);
 });
 
 test("rejected responses free retry capacity", async () => {

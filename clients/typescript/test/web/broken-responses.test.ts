@@ -1,38 +1,23 @@
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import type { IncomingMessage } from "node:http";
 import { test } from "node:test";
-import express, { type ErrorRequestHandler, type RequestHandler } from "express";
-import { idempotency, idempotencyErrors } from "../../src/express.js";
-import { begin, eventually, gate, kindOf, send, serve, world } from "./support.js";
+import type { ErrorRequestHandler, RequestHandler } from "express";
+import { idempotencyErrors } from "../../src/express.js";
+import { eventually, expressIn, gate, kindOf, world } from "./support.js";
 
-const here = world();
-
-/** An application with one protected handler, followed by further middleware. */
-function app(handler: RequestHandler, ...after: ErrorRequestHandler[]) {
-  const protect = idempotency({ client: here.client, onLeaseOver: "takeOver", shared: true });
-  const made = express().set("env", "test").post("/", protect, handler);
-  for (const layer of after) {
-    made.use(layer);
-  }
-  return made;
-}
+const { serveRoute } = expressIn(world());
 
 test("a status set after end is ignored", async (t) => {
-  const { port, close } = await serve(
-    app((_req, res) => {
-      res.statusMessage = "Made";
-      res.status(201).json({ made: true });
-      res.statusMessage = "Broken";
-      res.status(500);
-    }),
-  );
-  t.after(close);
-  const key = randomUUID();
-  const first = await send(port, { key });
+  const post = await serveRoute(t, {}, (_req, res) => {
+    res.statusMessage = "Made";
+    res.status(201).json({ made: true });
+    res.statusMessage = "Broken";
+    res.status(500);
+  });
+  const first = await post();
   assert.deepEqual([first.status, first.statusMessage, first.text], [201, "Made", '{"made":true}']);
-  const second = await send(port, { key });
+  const second = await post();
   assert.deepEqual([second.status, second.isReplay, second.text], [201, true, '{"made":true}']);
 });
 
@@ -49,11 +34,9 @@ test("a late error handler changes nothing", async (t) => {
     res.status(201).json({ runs: ++runs });
     throw new Error("after the response");
   };
-  const { port, close } = await serve(app(handler, idempotencyErrors(), answered));
-  t.after(close);
-  const key = randomUUID();
+  const post = await serveRoute(t, {}, handler, idempotencyErrors(), answered);
   for (const isReplay of [false, true]) {
-    const answer = await send(port, { key });
+    const answer = await post();
     assert.deepEqual([answer.status, answer.isReplay, answer.text], [201, isReplay, '{"runs":1}']);
   }
 });
@@ -76,11 +59,8 @@ for (const when of ["before a large response", "under backpressure"]) {
       res.end(() => {});
       ended += 1;
     };
-    const { port, close } = await serve(app(handler));
-    t.after(close);
-    const key = randomUUID();
-    const request = begin(port, { key });
-    request.on("error", () => {});
+    const post = await serveRoute(t, {}, handler);
+    const request = post.begin();
     await begun.opened;
     if (when.startsWith("before")) {
       request.destroy();
@@ -94,7 +74,7 @@ for (const when of ["before a large response", "under backpressure"]) {
     gone.open();
     await eventually("the handler ends", () => ended === 1);
     const answer = await eventually("it is stored that it is done", async () => {
-      const next = await send(port, { key });
+      const next = await post();
       return kindOf(next) !== "in-flight" && next;
     });
     assert.equal(kindOf(answer), "response-gone");

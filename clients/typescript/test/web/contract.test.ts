@@ -12,8 +12,8 @@ import { honoIdempotency, type IdempotencyOverrides, withIdempotency } from "../
 import { mergeOptions } from "../../src/http/options.js";
 import { Claimlock, LockHeld } from "../../src/index.js";
 import { TestProxy } from "../../src/testing.js";
-import { adapters, fastifyListener, type Handler, listen, type Options } from "./adapters.js";
-import { begin, eventually, gate, kindOf, send, serve, world } from "./support.js";
+import { adapters, fastifyListener, type Handler, type Options } from "./adapters.js";
+import { eventually, gate, kindOf, listen, serve, world } from "./support.js";
 
 const here = world();
 const options = (overrides: IdempotencyOverrides<unknown> = {}): Options =>
@@ -38,14 +38,12 @@ for (const [name, adapter] of Object.entries(adapters)) {
     test("a Response completes after disconnect", async (t) => {
       const closed = gate();
       const handler = t.mock.fn(() => closed.opened.then(created));
-      const { port, server, close } = await serve(await adapter(handler, options({ wait: 5_000 })));
-      t.after(close);
-      server.once("connection", (socket) => socket.once("close", closed.open));
-      const key = randomUUID();
-      const first = begin(port, { key }).on("error", () => {});
+      const post = await listen(t, await adapter(handler, options({ wait: 5_000 })));
+      post.server.once("connection", (socket) => socket.once("close", closed.open));
+      const first = post.begin();
       await eventually("the handler", () => handler.mock.callCount() === 1);
       first.destroy();
-      const retry = await send(port, { key });
+      const retry = await post();
       assert.deepEqual([retry.status, retry.isReplay, handler.mock.callCount()], [201, true, 1], retry.text);
     });
 

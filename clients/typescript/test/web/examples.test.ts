@@ -9,9 +9,9 @@ import { FastifyAdapter } from "@nestjs/platform-fastify";
 import ts from "typescript";
 import { withIdempotency } from "../../src/fetch.js";
 import { claimlock } from "../../src/index.js";
-import { fastifyListener, listen, nestListener } from "./adapters.js";
+import { fastifyListener, nestListener } from "./adapters.js";
 import { extractExamples } from "./examples.js";
-import { world } from "./support.js";
+import { listen, world } from "./support.js";
 
 const compilerOptions = { target: ts.ScriptTarget.ES2025, module: ts.ModuleKind.ES2022, experimentalDecorators: true };
 const directory = await extractExamples("js", (source) => ts.transpile(source, compilerOptions));

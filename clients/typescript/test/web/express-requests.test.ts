@@ -3,21 +3,11 @@ import { randomBytes, randomUUID } from "node:crypto";
 import { describe, test } from "node:test";
 import express, { type Express, type Request, type RequestHandler, type Response } from "express";
 import multer from "multer";
-import { type IdempotencyOptions, idempotency } from "../../src/express.js";
-import { kindOf, send, serve, world } from "./support.js";
+import { expressIn, kindOf, listen, world } from "./support.js";
 
-const here = world();
+const { protect } = expressIn(world());
 const LIMIT = "4mb";
 const JSON_TYPE = { "Content-Type": "application/json" };
-
-function protect(options: Partial<IdempotencyOptions<Request>> = {}): RequestHandler {
-  return idempotency({
-    client: here.client,
-    onLeaseOver: "takeOver",
-    shared: true,
-    ...options,
-  } as IdempotencyOptions<Request>);
-}
 
 /** An application with these layers that echoes the body its handler sees. */
 function app(...layers: RequestHandler[]): Express {
@@ -62,16 +52,14 @@ describe("body parser order", () => {
   };
   for (const [kind, { parser, type, body, seen }] of Object.entries(kinds)) {
     for (const isBefore of [true, false]) {
-      test(`${kind}, ${isBefore ? "before" : "after"}`, async () => {
+      test(`${kind}, ${isBefore ? "before" : "after"}`, async (t) => {
         const parsers = parser === undefined ? [] : [parser];
-        const { port, close } = await serve(isBefore ? app(protect(), ...parsers) : app(...parsers, protect()));
-        const key = randomUUID();
+        const post = await listen(t, isBefore ? app(protect(), ...parsers) : app(...parsers, protect()));
         const headers = { "Content-Type": type };
-        const first = await send(port, { key, headers, body });
-        const second = await send(port, { key, headers, body });
+        const first = await post({ headers, body });
+        const second = await post({ headers, body });
         const other = Buffer.concat([Buffer.from(body), Buffer.from(type === "application/json" ? " " : "!")]);
-        const third = await send(port, { key, headers, body: other });
-        await close();
+        const third = await post({ headers, body: other });
         assert.deepEqual(JSON.parse(first.text).body, seen);
         assert.deepEqual([second.isReplay, second.text], [true, first.text]);
         // The server ignores JSON whitespace, except in a large body, which is sent as a digest of its bytes.
@@ -82,122 +70,91 @@ describe("body parser order", () => {
   }
 });
 
-test("multer uploads are compared", async () => {
-  const { port, close } = await serve(app(protect(), multer().any()));
-  const key = randomUUID();
+test("multer uploads are compared", async (t) => {
+  const post = await listen(t, app(protect(), multer().any()));
   const upload = (content: Buffer) => {
     const head = '--cut\r\nContent-Disposition: form-data; name="one"; filename="one.bin"\r\n\r\n';
     const body = Buffer.concat([Buffer.from(head), content, Buffer.from("\r\n--cut--\r\n")]);
-    return send(port, { key, body, headers: { "Content-Type": "multipart/form-data; boundary=cut" } });
+    return post({ body, headers: { "Content-Type": "multipart/form-data; boundary=cut" } });
   };
   const content = randomBytes(600_000);
   const first = await upload(content);
   const second = await upload(content);
   content[599_999] = (content[599_999] ?? 0) ^ 1;
   const third = await upload(content);
-  await close();
   assert.deepEqual(JSON.parse(first.text).files, [["one.bin", 600_000]]);
   assert.deepEqual([second.isReplay, second.text], [true, first.text]);
   assert.equal(kindOf(third), "mismatch");
 });
 
-test("a request without a body", async () => {
+test("a request without a body", async (t) => {
   for (const layers of [
     [protect(), json],
     [json, protect()],
   ]) {
-    const { port, close } = await serve(app(...layers));
-    const key = randomUUID();
-    const first = await send(port, { key, headers: JSON_TYPE });
-    const second = await send(port, { key, headers: JSON_TYPE });
-    const third = await send(port, { key, headers: JSON_TYPE, body: "{}" });
-    await close();
+    const post = await listen(t, app(...layers));
+    const first = await post({ headers: JSON_TYPE });
+    const second = await post({ headers: JSON_TYPE });
+    const third = await post({ headers: JSON_TYPE, body: "{}" });
     assert.deepEqual([first.status, second.isReplay, third.status], [200, true, 422]);
   }
 });
 
-test("an empty chunked body", async () => {
-  const { port, close } = await serve(app(protect(), json));
-  const key = randomUUID();
+test("an empty chunked body", async (t) => {
+  const post = await listen(t, app(protect(), json));
   const chunked = { ...JSON_TYPE, "Transfer-Encoding": "chunked" };
-  const first = await send(port, { key, headers: chunked });
-  const second = await send(port, { key, headers: chunked });
-  await close();
+  const first = await post({ headers: chunked });
+  const second = await post({ headers: chunked });
   assert.deepEqual([first.status, second.isReplay], [200, true]);
 });
 
-test("req.rawBody is compared", async () => {
+test("req.rawBody is compared", async (t) => {
   const keeping = express.json({
     verify: (req, _res, bytes) => {
       (req as { rawBody?: Buffer }).rawBody = bytes;
     },
   });
-  const { port, close } = await serve(app(keeping, protect()));
-  const key = randomUUID();
+  const post = await listen(t, app(keeping, protect()));
   // These parse to the same value, but differ for the server because the second is not I-JSON.
-  const first = await send(port, { key, headers: JSON_TYPE, body: '{"a":1}' });
-  const second = await send(port, { key, headers: JSON_TYPE, body: '{"a":0,"a":1}' });
-  await close();
+  const first = await post({ headers: JSON_TYPE, body: '{"a":1}' });
+  const second = await post({ headers: JSON_TYPE, body: '{"a":0,"a":1}' });
   assert.deepEqual([first.status, kindOf(second)], [200, "mismatch"]);
 });
 
-test("maxBody boundary", async () => {
-  const { port, close } = await serve(app(protect({ maxBody: 1000 }), raw));
-  const first = await send(port, { body: "x".repeat(1000) });
-  const second = await send(port, { body: "x".repeat(1001) });
-  await close();
+test("maxBody boundary", async (t) => {
+  const post = await listen(t, app(protect({ maxBody: 1000 }), raw));
+  const first = await post({ body: "x".repeat(1000) });
+  const second = await post({ key: randomUUID(), body: "x".repeat(1001) });
   assert.equal(first.status, 200);
   assert.equal(kindOf(second), "body-too-large");
   assert.equal(second.headers.connection, "close");
 });
 
-test("a custom fingerprint skips the body", async () => {
+test("a custom fingerprint skips the body", async (t) => {
   let readBefore: unknown;
   const fingerprint = (req: Request) => {
     readBefore = req.readableDidRead;
     return { order: req.get("x-order") };
   };
-  const { port, close } = await serve(app(protect({ fingerprint, maxBody: 1 }), raw));
-  const key = randomUUID();
-  const first = await send(port, { key, headers: { "X-Order": "1" }, body: "one" });
-  const second = await send(port, { key, headers: { "X-Order": "1" }, body: "two" });
-  const third = await send(port, { key, headers: { "X-Order": "2" }, body: "one" });
-  await close();
+  const post = await listen(t, app(protect({ fingerprint, maxBody: 1 }), raw));
+  const first = await post({ headers: { "X-Order": "1" }, body: "one" });
+  const second = await post({ headers: { "X-Order": "1" }, body: "two" });
+  const third = await post({ headers: { "X-Order": "2" }, body: "one" });
   assert.deepEqual([first.status, second.isReplay, third.status, readBefore], [200, true, 422, false]);
 });
 
-test("the operation is path and query", async () => {
-  const router = express.Router();
-  router.use(protect());
-  router.post("/pay", (req, res) => void res.json({ seen: req.url }));
-  const made = express();
-  made.use("/eu", router).use("/us", router);
-  const { port, close } = await serve(made);
-  const key = randomUUID();
-  const paths = ["/eu/pay", "/eu/pay", "/us/pay", "/eu/pay?a=1"];
-  const statuses: number[] = [];
-  for (const path of paths) {
-    statuses.push((await send(port, { key, path })).status);
-  }
-  await close();
-  assert.deepEqual(statuses, [200, 200, 422, 422]);
-});
-
-test("a custom operation spans paths", async () => {
-  const { port, close } = await serve(app(protect({ operation: async () => "pay" })));
-  const key = randomUUID();
-  const first = await send(port, { key, path: "/a" });
-  const second = await send(port, { key, path: "/b" });
-  await close();
+test("a custom operation spans paths", async (t) => {
+  const post = await listen(t, app(protect({ operation: async () => "pay" })));
+  const first = await post({ path: "/a" });
+  const second = await post({ path: "/b" });
   assert.deepEqual([first.status, second.isReplay], [200, true]);
 });
 
-test("a custom key header", async () => {
-  const { port, close } = await serve(app(protect({ header: "X-Request-Key" })));
+test("a custom key header", async (t) => {
+  const post = await listen(t, app(protect({ header: "X-Request-Key" })));
   const headers = { "x-request-key": randomUUID() };
-  const first = await send(port, { key: undefined, headers });
-  const second = await send(port, { key: undefined, headers });
-  const third = await send(port, {});
-  await close();
+  const first = await post({ key: undefined, headers });
+  const second = await post({ key: undefined, headers });
+  const third = await post();
   assert.deepEqual([first.status, second.isReplay, kindOf(third)], [200, true, "key-missing"]);
 });

@@ -9,34 +9,35 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
-import { after, describe, test } from "node:test";
-import express, { type Express, type Request, type Response } from "express";
-import { idempotency } from "../../src/express.js";
-import { type Answer, begin, eventually, gate, kindOf, send, serve, whole, world } from "./support.js";
+import { after, describe, type TestContext, test } from "node:test";
+import express, { type Request, type Response } from "express";
+import {
+  assertTransparent,
+  eventually,
+  expressIn,
+  gate,
+  listen,
+  type Overrides,
+  retryUntil,
+  untilConnections,
+  whole,
+  world,
+} from "./support.js";
 
 type Handler = (req: Request, res: Response) => unknown;
 
-const here = world();
+const { protect } = expressIn(world());
 const file = join(tmpdir(), `claimlock-${process.pid}.txt`);
 await writeFile(file, "a file\n".repeat(20_000));
 after(() => rm(file));
 
 /** Serves a handler twice: unprotected at /bare, and behind the middleware at /. */
-function app(handler: Handler, more: { maxResponse?: number; onClaimed?: () => void } = {}): Express {
+function twice(t: TestContext, handler: Handler, more: Overrides = {}) {
   // With no header set before, Node writes those of `writeHead` as they are given.
   const made = express().disable("x-powered-by");
   made.all("/bare", handler);
-  made.all("/", idempotency({ client: here.client, shared: true, onLeaseOver: "takeOver", ...more }), handler);
-  return made;
-}
-
-/** The parts of a response that do not depend on its framing. */
-function essence({ status, headers, text }: Answer, ...without: string[]): object {
-  const of = { ...headers };
-  for (const name of ["date", "connection", "keep-alive", "transfer-encoding", "content-length", ...without]) {
-    delete of[name];
-  }
-  return { status, headers: of, text };
+  made.all("/", protect(more), handler);
+  return listen(t, made);
 }
 
 const WAYS: Record<string, Handler> = {
@@ -107,17 +108,8 @@ const WAYS: Record<string, Handler> = {
 
 describe("passthrough and replay", () => {
   for (const [way, handler] of Object.entries(WAYS)) {
-    test(way, async () => {
-      const { port, close } = await serve(app(handler));
-      const key = randomUUID();
-      const bare = await send(port, { path: "/bare" });
-      const first = await send(port, { key });
-      const second = await send(port, { key });
-      await close();
-      assert.deepEqual(essence(first), essence(bare));
-      assert.equal(first.isReplay, false);
-      assert.equal(second.isReplay, true);
-      assert.deepEqual(essence(second, "idempotency-replayed"), essence(first));
+    test(way, async (t) => {
+      const [first, second] = await assertTransparent(await twice(t, handler));
       assert.equal(
         second.headers["content-length"],
         [204, 304].includes(first.status) ? undefined : String(first.bytes.length),
@@ -126,45 +118,39 @@ describe("passthrough and replay", () => {
   }
 });
 
-test("sends the status message", async () => {
-  const { port, close } = await serve(app((_req, res) => res.writeHead(200, "Fine", { "X-One": "1" }).end()));
-  const first = await send(port);
-  await close();
+test("sends the status message", async (t) => {
+  const post = await twice(t, (_req, res) => res.writeHead(200, "Fine", { "X-One": "1" }).end());
+  const first = await post();
   assert.equal(first.statusMessage, "Fine");
   assert.equal(first.headers["x-one"], "1");
 });
 
-test("sends trailers", async () => {
+test("sends trailers", async (t) => {
   const handler: Handler = (_req, res) => {
     res.setHeader("Trailer", "X-Sum");
     res.write("body");
     res.addTrailers({ "X-Sum": "4" });
     res.end();
   };
-  const { port, close } = await serve(app(handler));
-  const key = randomUUID();
-  const first = await send(port, { key });
-  const second = await send(port, { key });
-  await close();
+  const post = await twice(t, handler);
+  const first = await post();
+  const second = await post();
   assert.deepEqual({ ...first.trailers }, { "x-sum": "4" });
   assert.equal(second.text, "body");
   assert.equal(second.headers.trailer, undefined);
 });
 
-test("HEAD responses have no body", async () => {
+test("HEAD responses have no body", async (t) => {
   const made = express();
-  const options = { client: here.client, shared: true, onLeaseOver: "takeOver", methods: ["HEAD"] } as const;
-  made.head("/", idempotency(options), (_req, res) => void res.set("X-One", "1").send("a body"));
-  const { port, close } = await serve(made);
-  const key = randomUUID();
-  const first = await send(port, { method: "HEAD", key });
-  const second = await send(port, { method: "HEAD", key });
-  await close();
+  made.head("/", protect({ methods: ["HEAD"] }), (_req, res) => void res.set("X-One", "1").send("a body"));
+  const post = await listen(t, made);
+  const first = await post({ method: "HEAD" });
+  const second = await post({ method: "HEAD" });
   assert.deepEqual([first.status, first.headers["x-one"], first.headers["content-length"]], [200, "1", "6"]);
   assert.deepEqual([second.status, second.isReplay, second.headers["x-one"]], [200, true, "1"]);
 });
 
-test("response state matches plain Express", async () => {
+test("response state matches plain Express", async (t) => {
   const seen: Record<string, unknown[]> = { "/bare": [], "/": [] };
   const handler: Handler = async (req, res) => {
     const note = (what: string) => seen[req.path]?.push([what, res.headersSent, res.writableEnded, res.destroyed]);
@@ -182,17 +168,16 @@ test("response state matches plain Express", async () => {
     res.write("three", (error) => note(String((error as NodeJS.ErrnoException).code)));
     res.on("error", () => {});
   };
-  const { port, close } = await serve(app(handler));
+  const post = await twice(t, handler);
   for (const path of ["/bare", "/"]) {
-    const { text } = await send(port, { path });
+    const { text } = await post({ path });
     assert.equal(text, "onetwo");
     await eventually(`close of ${path}`, () => seen[path]?.some((one) => (one as string[])[0] === "close"));
   }
-  await close();
   assert.deepEqual(seen["/"], seen["/bare"]);
 });
 
-test("rejects a write after end", async () => {
+test("rejects a write after end", async (t) => {
   const codes: unknown[] = [];
   const handler: Handler = (_req, res) => {
     res.on("error", (error: NodeJS.ErrnoException) => codes.push(error.code));
@@ -202,14 +187,13 @@ test("rejects a write after end", async () => {
     res.write("more", (error) => codes.push((error as NodeJS.ErrnoException).code));
     res.end();
   };
-  const { port, close } = await serve(app(handler));
-  const first = await send(port);
-  await close();
+  const post = await twice(t, handler);
+  const first = await post();
   assert.equal(first.text, "all");
   assert.deepEqual(codes, ["ERR_STREAM_WRITE_AFTER_END", "ERR_STREAM_WRITE_AFTER_END"]);
 });
 
-test("rejects an invalid write at once", async () => {
+test("rejects an invalid write at once", async (t) => {
   const handler: Handler = (_req, res) => {
     assert.throws(() => res.write(7 as unknown as string), { code: "ERR_INVALID_ARG_TYPE" });
     assert.throws(() => res.write(null as unknown as string), { code: "ERR_STREAM_NULL_VALUES" });
@@ -217,13 +201,12 @@ test("rejects an invalid write at once", async () => {
     assert.throws(() => res.writeHead(200, { "X-Bad": "a\nb" }), { code: "ERR_INVALID_CHAR" });
     res.end("fine");
   };
-  const { port, close } = await serve(app(handler));
-  const first = await send(port);
-  await close();
+  const post = await twice(t, handler);
+  const first = await post();
   assert.deepEqual([first.status, first.text], [200, "fine"]);
 });
 
-test("copies a reused buffer", async () => {
+test("copies a reused buffer", async (t) => {
   const handler: Handler = async (_req, res) => {
     const buffer = Buffer.alloc(3);
     for (const text of ["one", "two"]) {
@@ -233,16 +216,15 @@ test("copies a reused buffer", async () => {
     buffer.fill(0);
     res.end();
   };
-  const { port, close } = await serve(app(handler));
-  const { text } = await send(port);
-  await close();
+  const post = await twice(t, handler);
+  const { text } = await post();
   assert.equal(text, "onetwo");
 });
 
 describe("an oversized response", () => {
   const size = 8 * 1024 * 1024;
 
-  test("respects backpressure", async () => {
+  test("respects backpressure", async (t) => {
     let written = 0;
     const handler: Handler = async (_req, res) => {
       for (; written < size; written += 64 * 1024) {
@@ -252,9 +234,8 @@ describe("an oversized response", () => {
       }
       res.end();
     };
-    const { port, close } = await serve(app(handler, { maxResponse: 100_000 }));
-    const key = randomUUID();
-    const request = begin(port, { key });
+    const post = await twice(t, handler, { maxResponse: 100_000 });
+    const request = post.begin();
     const [response] = (await once(request, "response")) as [http.IncomingMessage];
     response.pause();
     const stands = await eventually("the handler waits", async () => {
@@ -264,8 +245,7 @@ describe("an oversized response", () => {
     });
     assert.ok(stands < size, "it wrote all of it to nobody");
     const first = await whole(response);
-    const second = await send(port, { key });
-    await close();
+    const second = await post();
     assert.equal(first.bytes.length, size);
     assert.deepEqual(
       [second.status, JSON.parse(second.text).type],
@@ -273,66 +253,62 @@ describe("an oversized response", () => {
     );
   });
 
-  test("calls each write callback", async () => {
+  test("calls each write callback", async (t) => {
     const handler: Handler = async (_req, res) => {
       for (let at = 0; at < 40; at += 1) {
         await new Promise((resolve) => res.write(String(at % 10), resolve));
       }
       res.end("!");
     };
-    const { port, close } = await serve(app(handler, { maxResponse: 10 }));
-    const first = await send(port);
-    await close();
+    const post = await twice(t, handler, { maxResponse: 10 });
+    const first = await post();
     assert.equal(first.text, `${"0123456789".repeat(4)}!`);
   });
 
-  test("keeps length and status message", async () => {
+  test("keeps length and status message", async (t) => {
     const handler: Handler = (_req, res) => {
       res.writeHead(200, "Big", { "Content-Length": 3000 });
       res.write("x".repeat(1500));
       res.end("y".repeat(1500));
     };
-    const { port, close } = await serve(app(handler, { maxResponse: 1000 }));
-    const first = await send(port);
-    await close();
+    const post = await twice(t, handler, { maxResponse: 1000 });
+    const first = await post();
     assert.deepEqual([first.statusMessage, first.headers["content-length"], first.bytes.length], ["Big", "3000", 3000]);
   });
 });
 
-test("keep-alive across all outcomes", async () => {
+test("keep-alive across all outcomes", async (t) => {
   const sockets = new Set<number | undefined>();
-  const made = app((_req, res) => res.status(201).json({ made: true }));
-  const { port, close } = await serve(made);
+  const post = await twice(t, (_req, res) => res.status(201).json({ made: true }));
   const agent = new http.Agent({ keepAlive: true, maxSockets: 1 });
-  const key = randomUUID();
   const statuses: number[] = [];
   for (const sending of [
-    { key, body: "a" },
-    { key, body: "a" },
-    { key, body: "b" },
+    { body: "a" },
+    { body: "a" },
+    { body: "b" },
     { key: "not a key", body: "x".repeat(50_000) },
     { key: undefined, body: "y".repeat(50_000) },
-    { body: "c" },
-    { key, body: "a" },
+    { key: randomUUID(), body: "c" },
+    { body: "a" },
   ]) {
-    const request = begin(port, { ...sending, agent });
+    const request = post.begin({ ...sending, agent });
     request.once("socket", (socket: net.Socket) => sockets.add(socket.localPort));
     const [response] = (await once(request, "response")) as [http.IncomingMessage];
     sockets.add(response.socket.localPort);
     statuses.push((await whole(response)).status);
   }
   agent.destroy();
-  await close();
   assert.deepEqual(statuses, [201, 201, 422, 400, 400, 201, 201]);
   sockets.delete(undefined);
   assert.equal(sockets.size, 1);
 });
 
-test("pipelined responses stay in order", async () => {
-  const { port, close } = await serve(
-    app((req, res) => void setTimeout(() => res.end(`for ${req.query.at}.`), 100 - 20 * Number(req.query.at))),
+test("pipelined responses stay in order", async (t) => {
+  const post = await twice(
+    t,
+    (req, res) => void setTimeout(() => res.end(`for ${req.query.at}.`), 100 - 20 * Number(req.query.at)),
   );
-  const socket = net.connect(port, "127.0.0.1");
+  const socket = net.connect(post.port, "127.0.0.1");
   for (const at of [0, 1, 2, 3]) {
     socket.write(
       `POST /?at=${at} HTTP/1.1\r\nHost: here\r\nIdempotency-Key: ${randomUUID()}\r\nContent-Length: 0\r\n\r\n`,
@@ -344,7 +320,6 @@ test("pipelined responses stay in order", async () => {
   });
   await eventually("four answers", () => received.match(/for /g)?.length === 4);
   socket.destroy();
-  await close();
   assert.deepEqual(received.match(/for \d/g), ["for 0", "for 1", "for 2", "for 3"]);
 });
 
@@ -360,7 +335,7 @@ describe("client disconnects", () => {
     },
   };
   for (const [way, respond] of Object.entries(ways)) {
-    test(`stores a response sent by ${way}`, async () => {
+    test(`stores a response sent by ${way}`, async (t) => {
       const goOn = gate();
       let runs = 0;
       let closes = 0;
@@ -372,25 +347,19 @@ describe("client disconnects", () => {
         await goOn.opened;
         await respond(res);
       };
-      const { port, server, close } = await serve(app(handler));
-      const key = randomUUID();
-      const request = begin(port, { key });
-      request.on("error", () => {});
+      const post = await twice(t, handler);
+      const request = post.begin();
       await eventually("the handler runs", () => runs === 1);
       request.destroy();
-      await eventually("the connection is gone", async () => (await connections(server)) === 0);
+      await untilConnections(post, 0);
       goOn.open();
-      const second = await eventually("a replay", async () => {
-        const answer = await send(port, { key });
-        return answer.status === 200 && answer;
-      });
+      const second = await retryUntil(post, 200);
       await eventually("close", () => closes === 1);
-      await close();
       assert.deepEqual([second.isReplay, runs], [true, 1]);
     });
   }
 
-  test("stores a piped response", async () => {
+  test("stores a piped response", async (t) => {
     const goOn = gate();
     let runs = 0;
     const handler: Handler = (_req, res) => {
@@ -402,19 +371,13 @@ describe("client disconnects", () => {
       }
       return pipeline(Readable.from(parts()), res);
     };
-    const { port, server, close } = await serve(app(handler));
-    const key = randomUUID();
-    const request = begin(port, { key });
-    request.on("error", () => {});
+    const post = await twice(t, handler);
+    const request = post.begin();
     await eventually("the handler runs", () => runs === 1);
     request.destroy();
-    await eventually("the connection is gone", async () => (await connections(server)) === 0);
+    await untilConnections(post, 0);
     goOn.open();
-    const second = await eventually("a replay", async () => {
-      const answer = await send(port, { key });
-      return answer.status === 200 && answer;
-    });
-    await close();
+    const second = await retryUntil(post, 200);
     assert.deepEqual([second.text, runs], ["one,two", 1]);
   });
 
@@ -422,33 +385,27 @@ describe("client disconnects", () => {
     pipe: (res: Response) => Readable.from(endless()).pipe(res),
     pipeline: (res: Response) => pipeline(Readable.from(endless()), res),
   })) {
-    test(`completes if oversized: ${way}`, async () => {
+    test(`completes if oversized: ${way}`, async (t) => {
       let runs = 0;
-      const { port, close } = await serve(
-        app(
-          (_req, res) => {
-            runs += 1;
-            return respond(res);
-          },
-          { maxResponse: 1000 },
-        ),
+      const post = await twice(
+        t,
+        (_req, res) => {
+          runs += 1;
+          return respond(res);
+        },
+        { maxResponse: 1000 },
       );
-      const key = randomUUID();
-      const request = begin(port, { key });
+      const request = post.begin();
       const [response] = (await once(request, "response")) as [http.IncomingMessage];
       response.on("error", () => {});
       await once(response, "readable");
       request.destroy();
-      const second = await eventually("it is done", async () => {
-        const answer = await send(port, { key });
-        return JSON.parse(answer.text).type.endsWith("/response-gone") && answer;
-      });
-      await close();
+      const second = await retryUntil(post, "response-gone");
       assert.deepEqual([second.status, runs], [409, 1]);
     });
   }
 
-  test("completes if the source is destroyed", async () => {
+  test("completes if the source is destroyed", async (t) => {
     let runs = 0;
     const handler: Handler = (req, res) => {
       runs += 1;
@@ -457,71 +414,37 @@ describe("client disconnects", () => {
       req.socket.once("close", () => source.destroy());
       source.pipe(res.status(201));
     };
-    const { port, close } = await serve(app(handler, { maxResponse: 100_000_000 }));
-    const key = randomUUID();
-    const request = begin(port, { key });
-    request.on("error", () => {});
+    const post = await twice(t, handler, { maxResponse: 100_000_000 });
+    const request = post.begin();
     await eventually("the handler runs", () => runs === 1);
     request.destroy();
-    const second = await eventually("it is done", async () => {
-      const answer = await send(port, { key });
-      return kindOf(answer) === "response-gone" && answer;
-    });
-    await close();
+    const second = await retryUntil(post, "response-gone");
     assert.deepEqual([second.status, runs], [409, 1]);
   });
 
-  test("a waiter leaks nothing", async () => {
+  test("a waiter leaks nothing", async (t) => {
     const goOn = gate();
     let runs = 0;
     const made = express();
-    const options = { client: here.client, shared: true, onLeaseOver: "takeOver", wait: 20_000 } as const;
-    made.post("/", idempotency(options), async (_req, res) => {
+    made.post("/", protect({ wait: 20_000 }), async (_req, res) => {
       runs += 1;
       await goOn.opened;
       res.sendStatus(503);
     });
-    const { port, server, close } = await serve(made);
-    const key = randomUUID();
-    const first = send(port, { key });
+    const post = await listen(t, made);
+    const first = post();
     await eventually("the handler runs", () => runs === 1);
-    const waiting = begin(port, { key });
-    waiting.on("error", () => {});
-    await eventually("both are there", async () => (await connections(server)) === 2);
+    const waiting = post.begin();
+    await untilConnections(post, 2);
     waiting.destroy();
-    await eventually("one is gone", async () => (await connections(server)) === 1);
+    await untilConnections(post, 1);
     goOn.open();
     assert.equal((await first).status, 503);
     assert.equal(runs, 1);
-    assert.equal((await send(port, { key })).status, 503);
+    assert.equal((await post()).status, 503);
     assert.equal(runs, 2);
-    await close();
   });
 });
-
-test("a destroyed response allows a retry", async () => {
-  let runs = 0;
-  const { port, close } = await serve(
-    app((_req, res) => {
-      runs += 1;
-      return runs === 1 ? res.destroy() : res.end("done");
-    }),
-  );
-  const key = randomUUID();
-  await assert.rejects(send(port, { key }), { code: "ECONNRESET" });
-  const second = await eventually("an answer", async () => {
-    const answer = await send(port, { key });
-    return answer.status === 200 && answer;
-  });
-  await close();
-  assert.deepEqual([second.text, second.isReplay, runs], ["done", false, 2]);
-});
-
-function connections(server: http.Server): Promise<number> {
-  return new Promise((resolve, reject) =>
-    server.getConnections((error, count) => (error === null ? resolve(count) : reject(error))),
-  );
-}
 
 async function* endless(): AsyncGenerator<string> {
   for (;;) {

@@ -4,7 +4,7 @@ import { once } from "node:events";
 import http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 import { Readable } from "node:stream";
-import { describe, test } from "node:test";
+import { describe, type TestContext, test } from "node:test";
 import multipart from "@fastify/multipart";
 import Fastify, {
   type FastifyInstance,
@@ -14,7 +14,17 @@ import Fastify, {
 } from "fastify";
 import { BadOptions, type IdempotencyPluginOptions, idempotency } from "../../src/fastify.js";
 import { NoEffect } from "../../src/index.js";
-import { type Answer, begin, eventually, gate, kindOf, send, world } from "./support.js";
+import {
+  assertTransparent,
+  eventually,
+  gate,
+  kindOf,
+  retryUntil,
+  type Sender,
+  senderTo,
+  untilConnections,
+  world,
+} from "./support.js";
 
 const here = world();
 
@@ -22,31 +32,24 @@ function defaults(): IdempotencyPluginOptions & { shared: true } {
   return { client: here.client, shared: true, onLeaseOver: "takeOver" };
 }
 
-/** Configures and starts an application. */
-async function listening(
-  setUp: (app: FastifyInstance) => unknown,
-  app: FastifyInstance = Fastify(),
-): Promise<{ app: FastifyInstance; port: number }> {
+/** Configures an application, and serves it until the test ends. */
+async function listening(t: TestContext, setUp: (app: FastifyInstance) => unknown, app = Fastify()): Promise<Sender> {
   await setUp(app);
   await app.listen({ port: 0, host: "127.0.0.1" });
-  return { app, port: (app.server.address() as AddressInfo).port };
+  t.after(() => {
+    app.server.closeAllConnections();
+    return app.close();
+  });
+  return senderTo(app.server);
 }
 
 /** Serves a handler twice: unprotected at /bare, and behind the plugin at /. */
-function twice(handler: RouteHandlerMethod): Promise<{ app: FastifyInstance; port: number }> {
-  return listening(async (app) => {
+function twice(t: TestContext, handler: RouteHandlerMethod): Promise<Sender> {
+  return listening(t, async (app) => {
     app.post("/bare", { config: { idempotency: false } }, handler);
     await app.register(idempotency, defaults());
     app.post("/", handler);
   });
-}
-
-function essence({ status, headers, text }: Answer, ...without: string[]): object {
-  const of = { ...headers };
-  for (const name of ["date", "connection", "keep-alive", "transfer-encoding", "content-length", ...without]) {
-    delete of[name];
-  }
-  return { status, headers: of, text };
 }
 
 describe("passthrough and replay", () => {
@@ -70,25 +73,14 @@ describe("passthrough and replay", () => {
     "a redirect": async (_request, reply) => reply.redirect("/elsewhere", 303),
   };
   for (const [way, handler] of Object.entries(ways)) {
-    test(way, async () => {
-      const { app, port } = await twice(handler);
-      const key = randomUUID();
-      const bare = await send(port, { path: "/bare" });
-      const first = await send(port, { key });
-      const second = await send(port, { key });
-      await app.close();
-      assert.deepEqual(essence(first), essence(bare));
-      assert.equal(first.isReplay, false);
-      assert.equal(second.isReplay, true);
-      assert.deepEqual(essence(second, "idempotency-replayed"), essence(first));
-    });
+    test(way, async (t) => void (await assertTransparent(await twice(t, handler))));
   }
 });
 
-test("hooks transform only the original", async () => {
+test("hooks transform only the original", async (t) => {
   let sends = 0;
   const responses: number[] = [];
-  const { app, port } = await listening(async (app) => {
+  const post = await listening(t, async (app) => {
     app.addHook("onSend", async (_request, _reply, payload) => {
       sends += 1;
       return `${payload} (${sends})`;
@@ -99,19 +91,17 @@ test("hooks transform only the original", async () => {
     await app.register(idempotency, defaults());
     app.post("/", async () => "text");
   });
-  const key = randomUUID();
-  const first = await send(port, { key });
-  const second = await send(port, { key });
-  const third = await send(port, { key, body: "{}", headers: { "Content-Type": "application/json" } });
+  const first = await post();
+  const second = await post();
+  const third = await post({ body: "{}", headers: { "Content-Type": "application/json" } });
   await eventually("three responses", () => responses.length === 3);
-  await app.close();
   assert.deepEqual([first.text, second.text, third.status, sends], ["text (1)", "text (1)", 422, 3]);
   assert.deepEqual(responses, [200, 200, 422]);
 });
 
-test("outer hook headers are not stored", async () => {
+test("outer hook headers are not stored", async (t) => {
   let requests = 0;
-  const { app, port } = await listening(async (app) => {
+  const post = await listening(t, async (app) => {
     app.addHook("onRequest", async (_request, reply) => {
       requests += 1;
       reply.header("X-Request", requests);
@@ -119,13 +109,11 @@ test("outer hook headers are not stored", async () => {
     await app.register(idempotency, defaults());
     app.post("/", async () => "text");
   });
-  const key = randomUUID();
   const seen: unknown[] = [];
-  for (const sending of [{ key }, { key }, { key: "a b" }]) {
-    const { status, headers } = await send(port, sending);
+  for (const sending of [{}, {}, { key: "a b" }]) {
+    const { status, headers } = await post(sending);
     seen.push([status, headers["x-request"]]);
   }
-  await app.close();
   assert.deepEqual(seen, [
     [200, "1"],
     [200, "2"],
@@ -136,20 +124,19 @@ test("outer hook headers are not stored", async () => {
 describe("bodies", () => {
   const handler = async (request: FastifyRequest) => ({ body: request.body });
 
-  test("JSON is compared canonically", async () => {
-    const { app, port } = await twice(handler);
-    const key = randomUUID();
+  test("JSON is compared canonically", async (t) => {
+    const post = await twice(t, handler);
     const headers = { "Content-Type": "application/json" };
-    const first = await send(port, { key, headers, body: '{"b":1,"a":[2]}' });
-    const second = await send(port, { key, headers, body: '{ "a":[2], "b":1.0 }' });
-    const third = await send(port, { key, headers, body: '{"a":[2],"b":2}' });
-    await app.close();
+    const first = await post({ headers, body: '{"b":1,"a":[2]}' });
+    const second = await post({ headers, body: '{ "a":[2], "b":1.0 }' });
+    const third = await post({ headers, body: '{"a":[2],"b":2}' });
     assert.deepEqual(JSON.parse(first.text), { body: { b: 1, a: [2] } });
     assert.deepEqual([second.isReplay, kindOf(third)], [true, "mismatch"]);
   });
 
-  test("large bodies are compared in full", async () => {
-    const { app, port } = await listening(
+  test("large bodies are compared in full", async (t) => {
+    const post = await listening(
+      t,
       async (app) => {
         await app.register(idempotency, defaults());
         app.addContentTypeParser("application/octet-stream", { parseAs: "buffer" }, (_request, body, done) =>
@@ -159,20 +146,18 @@ describe("bodies", () => {
       },
       Fastify({ bodyLimit: 2_000_000 }),
     );
-    const key = randomUUID();
     const headers = { "Content-Type": "application/octet-stream" };
     const body = randomBytes(1_000_000);
-    const first = await send(port, { key, headers, body });
-    const second = await send(port, { key, headers, body });
+    const first = await post({ headers, body });
+    const second = await post({ headers, body });
     body[999_999] = (body[999_999] ?? 0) ^ 1;
-    const third = await send(port, { key, headers, body });
-    await app.close();
+    const third = await post({ headers, body });
     assert.deepEqual(JSON.parse(first.text), { length: 1_000_000 });
     assert.deepEqual([second.isReplay, kindOf(third)], [true, "mismatch"]);
   });
 
-  test("multipart reaches the handler", async () => {
-    const { app, port } = await listening(async (app) => {
+  test("multipart reaches the handler", async (t) => {
+    const post = await listening(t, async (app) => {
       await app.register(multipart);
       await app.register(idempotency, defaults());
       app.post("/", async (request) => {
@@ -180,55 +165,66 @@ describe("bodies", () => {
         return { name: file?.filename, size: (await file?.toBuffer())?.length };
       });
     });
-    const key = randomUUID();
     const upload = (content: string) => {
       const head = '--cut\r\nContent-Disposition: form-data; name="one"; filename="one.bin"\r\n\r\n';
       const body = `${head}${content}\r\n--cut--\r\n`;
-      return send(port, { key, body, headers: { "Content-Type": "multipart/form-data; boundary=cut" } });
+      return post({ body, headers: { "Content-Type": "multipart/form-data; boundary=cut" } });
     };
     const first = await upload("x".repeat(300_000));
     const second = await upload("x".repeat(300_000));
     const third = await upload("y".repeat(300_000));
-    await app.close();
     assert.deepEqual(JSON.parse(first.text), { name: "one.bin", size: 300_000 });
     assert.deepEqual([second.isReplay, kindOf(third)], [true, "mismatch"]);
   });
 
-  test("rejected bodies claim no key", async () => {
+  test("rejected bodies claim no key", async (t) => {
     let claims = 0;
-    const { app, port } = await listening(async (app) => {
+    const post = await listening(t, async (app) => {
       await app.register(idempotency, { ...defaults(), maxBody: 1000, onClaimed: () => (claims += 1) });
       app.post("/", handler);
       app.post("/small", { bodyLimit: 100 }, handler);
     });
     const headers = { "Content-Type": "application/json" };
-    const tooLarge = await send(port, { headers, body: JSON.stringify("x".repeat(1000)) });
-    const refused = await send(port, { path: "/small", headers, body: JSON.stringify("x".repeat(500)) });
-    const malformed = await send(port, { headers, body: "{" });
-    await app.close();
+    const tooLarge = await post({ headers, body: JSON.stringify("x".repeat(1000)) });
+    const refused = await post({ path: "/small", headers, body: JSON.stringify("x".repeat(500)) });
+    const malformed = await post({ headers, body: "{" });
     assert.equal(kindOf(tooLarge), "body-too-large");
     assert.deepEqual([refused.status, malformed.status, claims], [413, 400, 0]);
   });
 
-  test("schema failures claim no key", async () => {
+  test("content type without a body", { timeout: 30_000 }, async (t) => {
+    let runs = 0;
+    const post = await twice(t, async (request) => ({ runs: ++runs, body: request.body ?? null }));
+    for (const framing of [{}, { "Content-Length": 0 }, { "Transfer-Encoding": "chunked" }]) {
+      const request = { key: randomUUID(), headers: { "Content-Type": "text/plain", ...framing } };
+      const first = await post(request);
+      assert.deepEqual([first.status, JSON.parse(first.text).body], [200, ""]);
+      const second = await post(request);
+      assert.deepEqual([second.status, second.isReplay, second.text], [200, true, first.text]);
+    }
+    // The same response as without the plugin.
+    const empty = await post({ headers: { "Content-Type": "application/json" } });
+    assert.equal(empty.status, 400);
+    assert.match(empty.text, /FST_ERR_CTP_EMPTY_JSON_BODY/);
+  });
+
+  test("schema failures claim no key", async (t) => {
     let claims = 0;
     const schema = { body: { type: "object", required: ["item"], properties: { item: { type: "string" } } } };
-    const { app, port } = await listening(async (app) => {
+    const post = await listening(t, async (app) => {
       await app.register(idempotency, { ...defaults(), onClaimed: () => (claims += 1) });
       app.post("/", { schema }, handler);
     });
-    const key = randomUUID();
     const headers = { "Content-Type": "application/json" };
-    const first = await send(port, { key, headers, body: "{}" });
-    const second = await send(port, { key, headers, body: '{"item":"tea"}' });
-    await app.close();
+    const first = await post({ headers, body: "{}" });
+    const second = await post({ headers, body: '{"item":"tea"}' });
     assert.deepEqual([first.status, second.status, claims], [400, 200, 1]);
   });
 });
 
 describe("routes", () => {
-  test("honour plugin scope and opt-out", async () => {
-    const { app, port } = await listening(async (app) => {
+  test("honour plugin scope and opt-out", async (t) => {
+    const post = await listening(t, async (app) => {
       app.post("/outside", async () => "open");
       await app.register(async (scope) => {
         await scope.register(idempotency, defaults());
@@ -239,15 +235,14 @@ describe("routes", () => {
     });
     const statuses: number[] = [];
     for (const path of ["/outside", "/inside", "/not"]) {
-      statuses.push((await send(port, { path, key: undefined })).status);
+      statuses.push((await post({ path, key: undefined })).status);
     }
-    const read = await send(port, { method: "GET", path: "/read" });
-    await app.close();
+    const read = await post({ method: "GET", path: "/read" });
     assert.deepEqual([statuses, read.text], [[200, 400, 200], "{}"]);
   });
 
-  test("override plugin options", async () => {
-    const { app, port } = await listening(async (app) => {
+  test("override plugin options", async (t) => {
+    const post = await listening(t, async (app) => {
       await app.register(idempotency, { ...defaults(), global: false });
       app.post("/not", async () => "open");
       app.post("/as-it-is", { config: { idempotency: true } }, async () => "protected");
@@ -258,14 +253,12 @@ describe("routes", () => {
     });
     const statuses: number[] = [];
     for (const path of ["/not", "/as-it-is", "/of-users"]) {
-      statuses.push((await send(port, { path, key: undefined })).status);
+      statuses.push((await post({ path, key: undefined })).status);
     }
-    const key = randomUUID();
     const answers: boolean[] = [];
     for (const user of ["anna", "bert", "anna"]) {
-      answers.push((await send(port, { path: "/of-users", key, headers: { "X-User": user } })).isReplay);
+      answers.push((await post({ path: "/of-users", headers: { "X-User": user } })).isReplay);
     }
-    await app.close();
     assert.deepEqual(
       [statuses, answers],
       [
@@ -282,20 +275,6 @@ describe("routes", () => {
     app.post("/own", { config: { idempotency: { shared: true } } }, async () => "");
     await app.close();
   });
-
-  test("authenticate before the claim", async () => {
-    const { app, port } = await listening(async (app) => {
-      const scope = (request: FastifyRequest) => (request as { user?: string }).user ?? "";
-      await app.register(idempotency, { client: here.client, onLeaseOver: "takeOver", scope });
-      app.addHook("preHandler", async (request) => {
-        (request as { user?: string }).user = String(request.headers["x-user"]);
-      });
-      app.post("/", async (_request, reply) => reply.code(201).send("done"));
-    });
-    const answer = await send(port, { headers: { "X-User": "anna" } });
-    await app.close();
-    assert.equal(answer.status, 201);
-  });
 });
 
 describe("handler errors", () => {
@@ -308,25 +287,23 @@ describe("handler errors", () => {
     },
     "a sent error": (_request: FastifyRequest, reply: FastifyReply) => reply.send(new Error("oh")),
   }) as [string, RouteHandlerMethod][]) {
-    test(`${how} is never stored`, async () => {
+    test(`${how} is never stored`, async (t) => {
       let runs = 0;
-      const { app, port } = await listening(async (app) => {
+      const post = await listening(t, async (app) => {
         await app.register(idempotency, { ...defaults(), storedStatuses: () => true });
         app.addHook("preHandler", async () => {
           runs += 1;
         });
         app.post("/", handler);
       });
-      const key = randomUUID();
-      const statuses = [(await send(port, { key })).status, (await send(port, { key })).status];
-      await app.close();
+      const statuses = [(await post()).status, (await post()).status];
       assert.deepEqual([statuses, runs], [[500, 500], 2]);
     });
   }
 
-  test("are seen despite an error handler", async () => {
+  test("are seen despite an error handler", async (t) => {
     const seen: unknown[] = [];
-    const { app, port } = await listening(async (app) => {
+    const post = await listening(t, async (app) => {
       app.setErrorHandler(async (_error, _request, reply) => reply.code(418).send("mapped"));
       await app.register(idempotency, { ...defaults(), onLeaseOver: "markUncertain" });
       app.post("/", async (request) => {
@@ -337,28 +314,24 @@ describe("handler errors", () => {
         return "done";
       });
     });
-    const key = randomUUID();
-    const first = await send(port, { key });
-    const second = await send(port, { key });
-    await app.close();
+    const first = await post();
+    const second = await post();
     assert.deepEqual([first.status, second.text, seen], [418, "done", [false, false]]);
   });
 
-  test("a 4xx is stored", async () => {
-    const { app, port } = await twice(async () => {
+  test("a 4xx is stored", async (t) => {
+    const post = await twice(t, async () => {
       throw Object.assign(new Error("declined"), { statusCode: 402 });
     });
-    const key = randomUUID();
-    await send(port, { key });
-    const second = await send(port, { key });
-    await app.close();
+    await post();
+    const second = await post();
     assert.deepEqual([second.status, second.isReplay], [402, true]);
   });
 });
 
-test("a broken stream is not stored", async () => {
+test("a broken stream is not stored", async (t) => {
   let runs = 0;
-  const { app, port } = await twice(async (_request, reply) => {
+  const post = await twice(t, async (_request, reply) => {
     runs += 1;
     async function* parts() {
       yield "half";
@@ -369,44 +342,51 @@ test("a broken stream is not stored", async () => {
     }
     return reply.send(Readable.from(parts()));
   });
-  const key = randomUUID();
   // Nothing has been sent yet, so Fastify responds or disconnects as it would without the plugin.
-  await send(port, { key }).then(
+  await post().then(
     ({ status }) => assert.equal(status, 500),
     (error) => assert.equal(error.code, "ECONNRESET"),
   );
-  const second = await eventually("an answer", async () => {
-    const answer = await send(port, { key });
-    return answer.status === 200 && answer;
-  });
-  await app.close();
+  const second = await retryUntil(post, 200);
   assert.deepEqual([second.text, runs], ["half and half", 2]);
 });
 
-test("stores after a disconnect", async () => {
+test("stores after a disconnect", async (t) => {
   const goOn = gate();
   let runs = 0;
-  const { app, port } = await twice(async () => {
+  const post = await twice(t, async () => {
     runs += 1;
     await goOn.opened;
     return "done";
   });
-  const key = randomUUID();
-  const request = begin(port, { key });
-  request.on("error", () => {});
+  const request = post.begin();
   await eventually("it runs", () => runs === 1);
   request.destroy();
-  await eventually(
-    "it is gone",
-    async () => (await new Promise((resolve) => app.server.getConnections((_, count) => resolve(count)))) === 0,
-  );
+  await untilConnections(post, 0);
   goOn.open();
-  const second = await eventually("a replay", async () => {
-    const answer = await send(port, { key });
-    return answer.status === 200 && answer;
-  });
-  await app.close();
+  const second = await retryUntil(post, 200);
   assert.deepEqual([second.text, second.isReplay, runs], ["done", true, 1]);
+});
+
+test("a handler's own 503 frees the key early", async (t) => {
+  const cleanUp = gate();
+  let runs = 0;
+  const post = await listening(t, async (app) => {
+    await app.register(idempotency, defaults());
+    app.addHook("onSend", async (_request, _reply, payload) => {
+      await new Promise((resolve) => setImmediate(resolve));
+      return payload;
+    });
+    app.post("/", async (_request, reply) => {
+      runs += 1;
+      void reply.code(503).send({ runs });
+      await cleanUp.opened;
+    });
+  });
+  for (const text of ['{"runs":1}', '{"runs":2}', '{"runs":3}']) {
+    assert.equal((await post()).text, text);
+  }
+  cleanUp.open();
 });
 
 test("supports app.inject", async () => {

@@ -18,8 +18,8 @@ import { idempotency } from "../../src/express.js";
 import { idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency } from "../../src/fetch.js";
 import { ClaimlockModule, Idempotent } from "../../src/nest.js";
-import { express4, fastifyListener, listen, nestListener } from "./adapters.js";
-import { kindOf, world } from "./support.js";
+import { express4, fastifyListener, nestListener } from "./adapters.js";
+import { kindOf, listen, world } from "./support.js";
 
 const w = world();
 const options = () => ({ client: w.client, shared: true, onLeaseOver: "markUncertain" }) as const;

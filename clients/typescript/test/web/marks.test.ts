@@ -25,8 +25,8 @@ import { idempotency } from "../../src/express.js";
 import { idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency, withIdempotency } from "../../src/fetch.js";
 import { ClaimlockModule, Idempotent, Locked } from "../../src/nest.js";
-import { express4, fastifyListener, listen, nestListener, nestModule } from "./adapters.js";
-import { gate, kindOf, world } from "./support.js";
+import { express4, fastifyListener, nestListener, nestModule } from "./adapters.js";
+import { gate, kindOf, listen, world } from "./support.js";
 
 // Applies the start-up checks as in production.
 delete process.env.NODE_TEST_CONTEXT;

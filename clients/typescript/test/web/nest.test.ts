@@ -1,8 +1,8 @@
 import "reflect-metadata";
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import type { AddressInfo, Socket } from "node:net";
-import { describe, test } from "node:test";
+import type { Socket } from "node:net";
+import { describe, type TestContext, test } from "node:test";
 import {
   BadRequestException,
   Body,
@@ -47,7 +47,7 @@ import {
   Locked,
   type NestRequest,
 } from "../../src/nest.js";
-import { begin, eventually, gate, kindOf, send, world } from "./support.js";
+import { eventually, gate, kindOf, senderTo, world } from "./support.js";
 
 const here = world();
 const platforms: Record<string, () => AbstractHttpAdapter> = {
@@ -55,8 +55,9 @@ const platforms: Record<string, () => AbstractHttpAdapter> = {
   Fastify: () => new FastifyAdapter(),
 };
 
-/** Serves controllers on a platform. */
+/** Serves controllers on a platform until the test ends. */
 async function serve(
+  t: TestContext,
   adapter: AbstractHttpAdapter,
   controllers: Type[],
   more: {
@@ -82,16 +83,16 @@ async function serve(
   app.useGlobalFilters(...(more.filters ?? []));
   app.useGlobalInterceptors(...(more.interceptors ?? []));
   await app.listen(0, "127.0.0.1");
-  const close = async () => {
+  t.after(() => {
     app.getHttpServer().closeAllConnections?.();
-    await app.close();
-  };
-  return { app, port: (app.getHttpServer().address() as AddressInfo).port, close };
+    return app.close();
+  });
+  return { app, post: senderTo(app.getHttpServer()) };
 }
 
 for (const [platform, adapter] of Object.entries(platforms)) {
   describe(`on ${platform}`, () => {
-    test("replays status, headers and body", async () => {
+    test("replays status, headers and body", async (t) => {
       @Controller()
       class Orders {
         runs = 0;
@@ -115,15 +116,13 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           return { isProtected: claim !== undefined };
         }
       }
-      const { port, close } = await serve(adapter(), [Orders]);
-      const key = randomUUID();
+      const { post } = await serve(t, adapter(), [Orders]);
       const headers = { "Content-Type": "application/json" };
-      const first = await send(port, { key, headers, body: '{"b":1,"a":2}' });
-      const second = await send(port, { key, headers, body: '{"a":2,"b":1}' });
-      const third = await send(port, { key, headers, body: '{"a":3}' });
-      const none = await send(port, { key: undefined });
-      const other = await send(port, { path: "/not", key: undefined });
-      await close();
+      const first = await post({ headers, body: '{"b":1,"a":2}' });
+      const second = await post({ headers, body: '{"a":2,"b":1}' });
+      const third = await post({ headers, body: '{"a":3}' });
+      const none = await post({ key: undefined });
+      const other = await post({ path: "/not", key: undefined });
       assert.deepEqual([first.status, first.headers["x-fixed"], first.headers["x-run"]], [202, "1", "1"]);
       assert.deepEqual(JSON.parse(first.text), { body: { a: 2, b: 1 }, attempt: 1 });
       assert.deepEqual([second.status, second.isReplay, second.text], [202, true, first.text]);
@@ -134,7 +133,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       assert.deepEqual([other.status, JSON.parse(other.text)], [201, { isProtected: false }]);
     });
 
-    test("replays are not transformed twice", async () => {
+    test("replays are not transformed twice", async (t) => {
       class Envelope implements NestInterceptor {
         intercept(_context: ExecutionContext, next: CallHandler) {
           return next.handle().pipe(map((data) => ({ data })));
@@ -150,18 +149,16 @@ for (const [platform, adapter] of Object.entries(platforms)) {
         }
       }
       for (const interceptors of [[], [new Envelope()]]) {
-        const { port, close } = await serve(adapter(), [Orders], { interceptors });
-        const key = randomUUID();
-        const first = await send(port, { key });
-        const second = await send(port, { key });
-        await close();
+        const { post } = await serve(t, adapter(), [Orders], { interceptors });
+        const first = await post();
+        const second = await post();
         const data = { data: { order: 1 } };
         assert.deepEqual(JSON.parse(first.text), interceptors.length === 0 ? data : { data });
         assert.deepEqual([second.isReplay, second.text], [true, first.text]);
       }
     });
 
-    test("replays manual responses and redirects", async () => {
+    test("replays manual responses and redirects", async (t) => {
       type Raw = { statusCode: number; setHeader(n: string, v: string): void; end(text: string): void };
       @Controller()
       @Idempotent()
@@ -179,22 +176,21 @@ for (const [platform, adapter] of Object.entries(platforms)) {
         @Redirect("/elsewhere", 303)
         away() {}
       }
-      const { port, close } = await serve(adapter(), [Orders]);
+      const { post } = await serve(t, adapter(), [Orders]);
       for (const [path, status, header] of [
         ["/self", 202, "x-self"],
         ["/away", 303, "location"],
       ] as const) {
         const key = randomUUID();
-        const first = await send(port, { path, key });
-        const second = await send(port, { path, key });
+        const first = await post({ path, key });
+        const second = await post({ path, key });
         assert.deepEqual([first.status, second.status, second.isReplay], [status, status, true], path);
         assert.equal(second.headers[header], first.headers[header]);
         assert.equal(second.text, first.text);
       }
-      await close();
     });
 
-    test("stores only HttpExceptions below 500", async () => {
+    test("stores only HttpExceptions below 500", async (t) => {
       @Catch(HttpException)
       class Filter implements ExceptionFilter {
         catch(error: HttpException, host: { switchToHttp(): { getResponse(): never } }) {
@@ -213,15 +209,14 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           throw status === 500 ? new Error("oh") : new HttpException(`run ${this.runs}`, status);
         }
       }
-      const { port, close } = await serve(adapter(), [Orders], { filters: [new Filter()] });
+      const { post } = await serve(t, adapter(), [Orders], { filters: [new Filter()] });
       const outcomes: unknown[] = [];
       for (const path of ["/402", "/503", "/500", "/no-number"]) {
         const key = randomUUID();
-        const first = await send(port, { path, key });
-        const second = await send(port, { path, key });
+        const first = await post({ path, key });
+        const second = await post({ path, key });
         outcomes.push([first.status, second.status, second.isReplay]);
       }
-      await close();
       assert.deepEqual(outcomes, [
         [402, 402, true],
         [503, 503, false],
@@ -230,7 +225,7 @@ for (const [platform, adapter] of Object.entries(platforms)) {
       ]);
     });
 
-    test("NoEffect overrides markUncertain", async () => {
+    test("NoEffect overrides markUncertain", async (t) => {
       @Controller()
       class Orders {
         runs = 0;
@@ -245,14 +240,12 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           return { done: true };
         }
       }
-      const { port, close } = await serve(adapter(), [Orders]);
-      const key = randomUUID();
-      const statuses = [(await send(port, { key })).status, (await send(port, { key })).status];
-      await close();
+      const { post } = await serve(t, adapter(), [Orders]);
+      const statuses = [(await post()).status, (await post()).status];
       assert.deepEqual(statuses, [500, 201]);
     });
 
-    test("guards run before scope and claim", async () => {
+    test("guards run before scope and claim", async (t) => {
       @Injectable()
       class Users implements CanActivate {
         canActivate(context: ExecutionContext) {
@@ -270,14 +263,12 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           return { done: true };
         }
       }
-      const { port, close } = await serve(adapter(), [Orders]);
-      const key = randomUUID();
+      const { post } = await serve(t, adapter(), [Orders]);
       const answers: unknown[] = [];
       for (const user of ["anna", "bert", "anna", undefined]) {
-        const { status, isReplay } = await send(port, { key, headers: user === undefined ? {} : { "X-User": user } });
+        const { status, isReplay } = await post({ headers: user === undefined ? {} : { "X-User": user } });
         answers.push([status, isReplay]);
       }
-      await close();
       assert.deepEqual(answers, [
         [201, false],
         [201, false],
@@ -297,18 +288,16 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           return from(closed.opened.then(() => ip));
         }
       }
-      const { app, port, close } = await serve(adapter(), [Orders]);
-      t.after(close);
-      app.getHttpServer().once("connection", (socket: Socket) => socket.once("close", closed.open));
-      const key = randomUUID();
-      const first = begin(port, { key }).on("error", () => {});
+      const { post } = await serve(t, adapter(), [Orders]);
+      post.server.once("connection", (socket: Socket) => socket.once("close", closed.open));
+      const first = post.begin();
       await started.opened;
       first.destroy();
-      const retry = await send(port, { key });
+      const retry = await post();
       assert.deepEqual([retry.text, retry.isReplay], ["127.0.0.1", true]);
     });
 
-    test("GET handlers are unprotected", async () => {
+    test("GET handlers are unprotected", async (t) => {
       @Controller()
       @Idempotent()
       class Orders {
@@ -317,13 +306,12 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           return { read: true };
         }
       }
-      const { port, close } = await serve(adapter(), [Orders]);
-      const answer = await send(port, { method: "GET", key: undefined });
-      await close();
+      const { post } = await serve(t, adapter(), [Orders]);
+      const answer = await post({ method: "GET", key: undefined });
       assert.deepEqual([answer.status, answer.text], [200, '{"read":true}']);
     });
 
-    test("a busy @Locked() sends Retry-After", async () => {
+    test("a busy @Locked() sends Retry-After", async (t) => {
       const goOn = gate();
       const seen: unknown[] = [];
       @Controller()
@@ -337,30 +325,28 @@ for (const [platform, adapter] of Object.entries(platforms)) {
           return { id };
         }
       }
-      const { port, close } = await serve(adapter(), [Orders]);
-      const first = send(port, { path: "/7" });
+      const { post } = await serve(t, adapter(), [Orders]);
+      const first = post({ path: "/7", key: randomUUID() });
       await eventually("it runs", () => seen.length === 1);
-      const key = randomUUID();
-      const second = await send(port, { path: "/7", key });
+      const second = await post({ path: "/7" });
       assert.deepEqual([second.status, kindOf(second)], [409, "lock-held"]);
       assert.match(String(second.headers["retry-after"]), /^[1-9]\d*$/);
       goOn.open();
       assert.equal((await first).status, 201);
       // The handler never ran, so the claim is not uncertain.
-      assert.equal((await send(port, { path: "/7", key })).status, 201);
-      await close();
+      assert.equal((await post({ path: "/7" })).status, 201);
       assert.deepEqual(seen[0], ["7", `order-${platform}-7`, true]);
     });
   });
 }
 
 describe("@Locked()", () => {
-  async function locked<T extends Type>(provider: T) {
-    const { app, close } = await serve(new ExpressAdapter(), [], { providers: [provider] });
-    return { service: app.get(provider) as InstanceType<T>, app, close };
+  async function locked<T extends Type>(t: TestContext, provider: T) {
+    const { app } = await serve(t, new ExpressAdapter(), [], { providers: [provider] });
+    return { service: app.get(provider) as InstanceType<T>, app };
   }
 
-  test("injects and releases the lock", async () => {
+  test("injects and releases the lock", async (t) => {
     @Injectable()
     class Stock {
       @Locked((item: string, _count: number) => `stock-${item}`, { lease: 5_000 })
@@ -376,18 +362,17 @@ describe("@Locked()", () => {
       @Locked("stock-{0.missing}")
       async nothing(_order: object): Promise<void> {}
     }
-    const { service, app, close } = await locked(Stock);
+    const { service, app } = await locked(t, Stock);
     assert.deepEqual(await service.take("tea", 3), ["tea", 3, "stock-tea", "bigint"]);
     assert.equal(await service.move({ item: "tea" }, { bin: 4 }), "stock-tea-4");
     await assert.rejects(service.nothing({}), /\{0\.missing\}/);
     const free = await app.get(ClaimlockLocks).tryLock("stock-tea");
     assert.notEqual(free, undefined);
     await free?.release();
-    await close();
     assert.equal(currentLock(), undefined);
   });
 
-  test("takes a fixed lease", async () => {
+  test("takes a fixed lease", async (t) => {
     @Injectable()
     class Stock {
       @Locked("fixed", { lease: 1000, renew: false })
@@ -396,12 +381,11 @@ describe("@Locked()", () => {
         await new Promise(() => {});
       }
     }
-    const { service, close } = await locked(Stock);
+    const { service } = await locked(t, Stock);
     await assert.rejects(service.count(), { reason: "NOT_RENEWED" });
-    await close();
   });
 
-  test("runs one call at a time", async () => {
+  test("runs one call at a time", async (t) => {
     @Injectable()
     class Stock {
       running = 0;
@@ -415,13 +399,12 @@ describe("@Locked()", () => {
         this.running -= 1;
       }
     }
-    const { service, close } = await locked(Stock);
+    const { service } = await locked(t, Stock);
     await Promise.all([service.take(), service.take(), service.take()]);
-    await close();
     assert.equal(service.most, 1);
   });
 
-  test("rethrows and releases", async () => {
+  test("rethrows and releases", async (t) => {
     @Injectable()
     class Stock {
       @Locked("thrown")
@@ -429,10 +412,9 @@ describe("@Locked()", () => {
         throw new BadRequestException("no such item");
       }
     }
-    const { service, close } = await locked(Stock);
+    const { service } = await locked(t, Stock);
     await assert.rejects(service.take(), BadRequestException);
     await assert.rejects(service.take(), BadRequestException);
-    await close();
   });
 
   test("reports a missing module", async () => {
@@ -445,7 +427,7 @@ describe("@Locked()", () => {
 });
 
 describe("ClaimlockModule", () => {
-  test("rejects invalid options at start", async () => {
+  test("rejects invalid options at start", async (t) => {
     @Controller()
     class Orders {
       @Post()
@@ -453,7 +435,7 @@ describe("ClaimlockModule", () => {
       order() {}
     }
     await assert.rejects(
-      serve(new ExpressAdapter(), [Orders], { options: { client: here.client, idempotency: { shared: true } } }),
+      serve(t, new ExpressAdapter(), [Orders], { options: { client: here.client, idempotency: { shared: true } } }),
       BadOptions,
     );
   });
@@ -491,8 +473,7 @@ describe("ClaimlockModule", () => {
     class App {}
     const app = await NestFactory.create(App, new ExpressAdapter(), { logger: false });
     await app.listen(0, "127.0.0.1");
-    const { port } = app.getHttpServer().address() as AddressInfo;
-    const answer = await send(port);
+    const answer = await senderTo(app.getHttpServer())();
     await app.close();
     assert.deepEqual([answer.status, answer.text], [201, '{"same":true}']);
   });

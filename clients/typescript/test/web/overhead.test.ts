@@ -1,22 +1,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import express from "express";
-import { idempotency } from "../../src/express.js";
-import { send, serve, world } from "./support.js";
+import { expressIn, world } from "./support.js";
 
 const shared = world();
 
 test("a short request sends two RPCs", async (t) => {
-  const app = express().post(
-    "/",
-    idempotency({ client: shared.client, shared: true, onLeaseOver: "takeOver" }),
-    (_, res) => {
-      res.sendStatus(201);
-    },
-  );
-  const { port, close } = await serve(app);
-  t.after(close);
-  assert.equal((await send(port)).status, 201);
+  const post = await expressIn(shared).serveRoute(t, {}, (_req, res) => void res.sendStatus(201));
+  assert.equal((await post()).status, 201);
   // A stream is counted when it ends.
   await shared.client.close();
 

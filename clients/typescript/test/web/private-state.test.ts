@@ -13,8 +13,7 @@ import { idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency } from "../../src/fetch.js";
 import { hasTimeout } from "../../src/http/hono-routes.js";
 import { ClaimlockModule, Idempotent } from "../../src/nest.js";
-import { listen } from "./adapters.js";
-import { world } from "./support.js";
+import { listen, world } from "./support.js";
 
 const w = world();
 const options = () => ({ client: w.client, shared: true, onLeaseOver: "takeOver" }) as const;

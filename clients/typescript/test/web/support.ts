@@ -3,12 +3,15 @@ import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
-import { after, before } from "node:test";
+import { after, before, type TestContext } from "node:test";
+import { promisify } from "node:util";
+import express, { type ErrorRequestHandler, type Request, type RequestHandler } from "express";
+import { type IdempotencyOptions, idempotency } from "../../src/express.js";
 import { Claimlock } from "../../src/index.js";
 import type { TestServer } from "../../src/testing.js";
-import { service as start } from "../support.js";
+import { eventually, service as start } from "../support.js";
 
-export { eventually } from "../support.js";
+export { eventually };
 
 /** A received response. */
 export interface Answer {
@@ -54,7 +57,7 @@ export function world(): { readonly client: Claimlock; readonly service: TestSer
   };
 }
 
-/** Serves an application until the test ends. */
+/** Serves an application until `close` is called. */
 export async function serve(
   handler: http.RequestListener,
 ): Promise<{ port: number; server: http.Server; close(): Promise<void> }> {
@@ -67,6 +70,41 @@ export async function serve(
     await once(server, "close");
   };
   return { port, server, close };
+}
+
+/** Sends requests to one server, by default all with the same key. */
+export function senderTo(server: http.Server) {
+  const { port } = server.address() as AddressInfo;
+  const key = randomUUID();
+  return Object.assign((sending: Sending = {}) => send(port, { key, ...sending }), {
+    port,
+    server,
+    /** Starts a request that the test may abort. */
+    begin: (sending: Sending = {}) => begin(port, { key, ...sending }).on("error", () => {}),
+  });
+}
+
+export type Sender = ReturnType<typeof senderTo>;
+
+/** Serves an application until the test ends. */
+export async function listen(t: TestContext, listener: http.RequestListener): Promise<Sender> {
+  const { server, close } = await serve(listener);
+  t.after(close);
+  return senderTo(server);
+}
+
+/** Retries until the response has this status, or is a problem of this kind. */
+export function retryUntil(post: Sender, expected: number | string): Promise<Answer> {
+  return eventually(`a response with ${expected}`, async () => {
+    const answer = await post();
+    return (typeof expected === "number" ? answer.status : kindOf(answer)) === expected && answer;
+  });
+}
+
+/** Waits until the server has this many open connections. */
+export function untilConnections({ server }: Sender, expected: number): Promise<true> {
+  const count = promisify(server.getConnections.bind(server));
+  return eventually(`${expected} connections`, async () => (await count()) === expected);
 }
 
 /** Sends a request, with a new key unless one is given. */
@@ -115,6 +153,48 @@ export function kindOf(answer: Answer): string {
   const problem = JSON.parse(answer.text);
   assert.equal(problem.status, answer.status);
   return problem.type.replace("https://claimlock.io/problems/", "");
+}
+
+/** The parts of a response that do not depend on its framing. */
+function essence({ status, headers, text }: Answer, ...without: string[]): object {
+  const of = { ...headers };
+  for (const name of ["date", "connection", "keep-alive", "transfer-encoding", "content-length", ...without]) {
+    delete of[name];
+  }
+  return { status, headers: of, text };
+}
+
+/** Checks that the first response and the replay at / equal the unprotected response at /bare, and returns them. */
+export async function assertTransparent(post: Sender): Promise<[first: Answer, replay: Answer]> {
+  const bare = await post({ path: "/bare" });
+  const first = await post();
+  const second = await post();
+  assert.deepEqual(essence(first), essence(bare));
+  assert.equal(first.isReplay, false);
+  assert.equal(second.isReplay, true);
+  assert.deepEqual(essence(second, "idempotency-replayed"), essence(first));
+  return [first, second];
+}
+
+export type Overrides = Partial<IdempotencyOptions<Request>>;
+
+/** Express middleware and routes that use the client of a {@link world}. */
+export function expressIn(here: { readonly client: Claimlock }) {
+  const protect = (overrides: Overrides = {}): RequestHandler => {
+    const options = { client: here.client, onLeaseOver: "takeOver", shared: true, ...overrides };
+    return idempotency(options as IdempotencyOptions<Request>);
+  };
+  /** Serves one protected handler, followed by error handlers, until the test ends. */
+  const serveRoute = (
+    t: TestContext,
+    overrides: Overrides,
+    handler: RequestHandler,
+    ...after: ErrorRequestHandler[]
+  ) => {
+    const app = express().set("env", "test").post("/", protect(overrides), handler);
+    return listen(t, after.length === 0 ? app : app.use(after));
+  };
+  return { protect, serveRoute };
 }
 
 /** A promise and the function that resolves it. */

@@ -1,15 +1,11 @@
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
-import type { AddressInfo } from "node:net";
-import { type TestContext, test } from "node:test";
-import express, { type RequestHandler } from "express";
-import fastify from "fastify";
-import { type IdempotencyHandle, idempotency } from "../../src/express.js";
-import { idempotency as plugin } from "../../src/fastify.js";
+import { test } from "node:test";
+import type { RequestHandler } from "express";
+import type { IdempotencyHandle } from "../../src/express.js";
 import { LeaseLost } from "../../src/index.js";
-import { begin, eventually, gate, send, serve, world } from "./support.js";
+import { eventually, expressIn, gate, retryUntil, type Sender, world } from "./support.js";
 
-const here = world();
+const { serveRoute } = expressIn(world());
 
 /** A stub bank that responds when the test allows it, and counts payments. */
 class Payments {
@@ -33,13 +29,12 @@ class Payments {
   }
 
   /** Times out the first request while it waits for the bank, then retries it. */
-  async payTwice(port: number, status: number): Promise<void> {
-    const key = randomUUID();
-    const first = send(port, { key });
+  async payTwice(post: Sender, status: number): Promise<void> {
+    const first = post();
     await eventually("the first waits for the bank", () => this.begun === 1);
     this.limit.open();
     assert.equal((await first).status, status);
-    const second = send(port, { key });
+    const second = post();
     await eventually("the second waits for the bank", () => this.begun === 2);
     this.bank.open();
     assert.equal((await second).text, '{"charges":1}');
@@ -48,17 +43,9 @@ class Payments {
   }
 }
 
-/** Serves an Express application until the test ends. */
-async function served(t: TestContext, handler: RequestHandler): Promise<number> {
-  const protect = idempotency({ client: here.client, onLeaseOver: "takeOver", shared: true });
-  const { port, close } = await serve(express().set("env", "test").post("/", protect, handler));
-  t.after(close);
-  return port;
-}
-
 test("Express: a timeout charges once", async (t) => {
   const payments = new Payments();
-  const port = await served(t, async (req, res) => {
+  const handler: RequestHandler = async (req, res) => {
     if (payments.begun === 0) {
       void payments.limit.opened.then(() => res.status(503).json({ error: "timeout" }));
     }
@@ -66,60 +53,29 @@ test("Express: a timeout charges once", async (t) => {
     if (!res.headersSent) {
       res.json(paid);
     }
-  });
-  await payments.payTwice(port, 503);
-});
-
-test("Fastify: own 503 frees the key early", async (t) => {
-  const app = fastify();
-  await app.register(plugin, { client: here.client, shared: true, onLeaseOver: "takeOver" });
-  app.addHook("onSend", async (_request, _reply, payload) => {
-    await new Promise((resolve) => setImmediate(resolve));
-    return payload;
-  });
-  const cleanUp = gate();
-  let runs = 0;
-  app.post("/", async (_request, reply) => {
-    runs += 1;
-    void reply.code(503).send({ runs });
-    await cleanUp.opened;
-  });
-  await app.listen({ port: 0, host: "127.0.0.1" });
-  t.after(() => {
-    app.server.closeAllConnections();
-    return app.close();
-  });
-  const { port } = app.server.address() as AddressInfo;
-  const key = randomUUID();
-  for (const text of ['{"runs":1}', '{"runs":2}', '{"runs":3}']) {
-    assert.equal((await send(port, { key })).text, text);
-  }
-  cleanUp.open();
+  };
+  await payments.payTwice(await serveRoute(t, {}, handler), 503);
 });
 
 test("an overrun aborts before takeover", async (t) => {
   const payments = new Payments();
   const gone = gate();
-  const port = await served(t, async (req, res) => {
+  const handler: RequestHandler = async (req, res) => {
     if (payments.begun === 0) {
       req.socket.once("close", gone.open);
     }
     const paid = await payments.pay(req.idempotency as IdempotencyHandle).catch(() => undefined);
     res.json(paid);
-  });
-  const key = randomUUID();
-  const request = begin(port, { key });
-  request.on("error", () => {});
+  };
+  const post = await serveRoute(t, {}, handler);
+  const request = post.begin();
   await eventually("the first waits for the bank", () => payments.begun === 1);
   t.mock.timers.enable({ apis: ["setTimeout"] });
   request.destroy();
   await gone.opened;
   t.mock.timers.tick(10 * 60_000);
   t.mock.timers.reset();
-  const second = eventually("it may be done again", async () => {
-    const answer = await send(port, { key });
-    return answer.status === 200 && answer;
-  });
+  const second = retryUntil(post, 200);
   await eventually("the second waits for the bank", () => payments.begun === 2);
   payments.bank.open();
   assert.equal((await second).text, '{"charges":1}');

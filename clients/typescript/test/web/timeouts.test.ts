@@ -28,8 +28,8 @@ import { honoIdempotency } from "../../src/fetch.js";
 import { ORPHAN_TIMEOUT } from "../../src/http/capture.js";
 import { NoEffect } from "../../src/index.js";
 import { ClaimlockModule, Idempotent } from "../../src/nest.js";
-import { fastifyListener, listen, nestListener } from "./adapters.js";
-import { type Answer, eventually, gate, kindOf, world } from "./support.js";
+import { fastifyListener, nestListener } from "./adapters.js";
+import { type Answer, eventually, gate, kindOf, listen, world } from "./support.js";
 
 const LIMIT = 3000;
 const w = world();

@@ -19,8 +19,8 @@ import { idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency } from "../../src/fetch.js";
 import { type ClaimRequest, StoredResponse } from "../../src/index.js";
 import { Idempotent } from "../../src/nest.js";
-import { express4, fastifyListener, listen, nestListener, nestModule, type Options } from "./adapters.js";
-import { kindOf, world } from "./support.js";
+import { express4, fastifyListener, nestListener, nestModule, type Options } from "./adapters.js";
+import { kindOf, listen, world } from "./support.js";
 
 const here = world();
 const dest = mkdtempSync(join(tmpdir(), "claimlock-uploads-"));
