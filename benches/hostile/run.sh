@@ -19,44 +19,23 @@ if [ -z "${CLAIMLOCK:-}" ]; then
 fi
 ulimit -n "$(ulimit -Hn)"
 
-dir=$(mktemp -d)
-service='' hostile=''
-stop() {
-  for child in $hostile $service; do
-    kill -TERM "$child" 2>/dev/null || true
-    wait "$child" 2>/dev/null || true
-  done
-  rm -rf "$dir"
-}
-trap stop EXIT
-trap 'exit 130' INT TERM
-soon() { # a command that is to succeed within a minute
-  for _ in $(seq 1200); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.05; done
-  echo "in vain waited for: $*" >&2
-  exit 1
-}
-
-"$CLAIMLOCK" serve --data-dir "$dir/data" --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 >"$dir/said" 2>"$dir/log" &
-service=$!
-soon grep -q ' and HTTP on ' "$dir/said"
-address=$(sed -n 's/.* gRPC on \([^ ]*\) and HTTP.*/\1/p' "$dir/said")
-soon "$CLAIMLOCK" health --endpoint "http://$address"
+# shellcheck source=benches/servers.sh
+source benches/servers.sh
+start_claimlock "$CLAIMLOCK"
 
 measure() { # what it is a sample of
-  "$CLAIMLOCK" bench claim --endpoint "http://$address" --rate "$RATE" --in-flight 1000 --duration "${SECONDS_EACH}s" --warm-up 1s \
+  "$CLAIMLOCK" bench claim --endpoint "$endpoint" --rate "$RATE" --in-flight 1000 --duration "${SECONDS_EACH}s" --warm-up 1s \
     -o json >"$dir/bench.json"
   jq -e '.failed == 0' "$dir/bench.json" >/dev/null || { echo "calls failed beside $1:" >&2; cat "$dir/bench.json" >&2; exit 1; }
   jq '.calls.claim.p99Us' "$dir/bench.json" | tee -a "$dir/$1.p99" | sed "s/^/  $1: p99 in µs: /" >&2
 }
 beside() { # resets or half-open, connections
-  nice -n 19 python3 benches/hostile/hostile.py "$1" "$address" "$2" >"$dir/hostile" &
-  hostile=$!
-  soon grep -q opened "$dir/hostile"
+  start hostile nice -n 19 python3 benches/hostile/hostile.py "$1" "${endpoint#http://}" "$2"
+  await hostile grep -q opened "$dir/hostile.out"
   measure "$1"
-  kill -TERM "$hostile"
-  wait "$hostile" || true
-  hostile=''
-  sed -n '2s/^/    /p' "$dir/hostile" >&2
+  stop hostile
+  sed -n '2s/^/    /p' "$dir/hostile.out" >&2
+  cat "$dir/hostile.log" >&2
 }
 median() { sort -n "$dir/$1.p99" | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 

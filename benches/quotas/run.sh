@@ -20,24 +20,10 @@ if [ -z "${CLAIMLOCK:-}" ]; then
   CLAIMLOCK=$PWD/target/release/claimlock
 fi
 
-dir=$(mktemp -d)
-service=''
-stop() {
-  if [ -n "$service" ]; then
-    kill -TERM "$service" 2>/dev/null || true
-    wait "$service" 2>/dev/null || true
-  fi
-  rm -rf "$dir"
-}
-trap stop EXIT
-trap 'exit 130' INT TERM
-
+# shellcheck source=benches/servers.sh
+source benches/servers.sh
 printf '[tenants.loud]\ncalls-per-second = %s\n' "$RATE" >"$dir/settings.toml"
-"$CLAIMLOCK" serve --config "$dir/settings.toml" --data-dir "$dir/data" --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
-  >"$dir/said" 2>"$dir/log" &
-service=$!
-for _ in $(seq 200); do if grep -q ' and HTTP on ' "$dir/said"; then break; fi; sleep 0.05; done
-endpoint=$(sed -n 's/.* gRPC on \([^ ]*\) and HTTP.*/http:\/\/\1/p' "$dir/said")
+start_claimlock "$CLAIMLOCK" --config "$dir/settings.toml"
 
 bench() { # tenant, calls a second, seconds
   "$CLAIMLOCK" bench claim --endpoint "$endpoint" --tenant "$1" --rate "$2" --in-flight 100 --duration "$3s" --warm-up 1s -o json
