@@ -7,6 +7,7 @@ import argparse
 import asyncio
 import base64
 import concurrent.futures
+import functools
 import json
 import os
 import sys
@@ -21,6 +22,7 @@ from google.protobuf import json_format
 import claimlock
 from claimlock import Claimlock, NoEffect, Request, Response, outcome
 from claimlock._core import waiting
+from claimlock._core.effects import coroutines
 from claimlock._core.replies import CLOSED
 from claimlock._native import Op
 from claimlock.v1 import coordination_pb2 as pb
@@ -83,12 +85,8 @@ def text(value: bytes) -> str:
 def response_of(given: Answer | None) -> Response | None:
     if given is None:
         return None
-    headers = tuple((name, _header(value)) for name, value in given.get("headers", ()))
+    headers = tuple((name, value.encode("latin-1")) for name, value in given.get("headers", ()))
     return Response(given.get("status", 0), headers, data(given.get("body")) or b"")
-
-
-def _header(value: str) -> bytes:
-    return value.encode("latin-1")
 
 
 def told(response: Response | None) -> Answer | None:
@@ -230,7 +228,7 @@ def failed(error: BaseException) -> Answer:
         return {"kind": "CANCELLED", "reason": "", "message": "cancelled by the caller"}
     if isinstance(error, (WorkFailed, NoEffect)):
         return {"kind": "WORK", "reason": "", "message": str(error)}
-    if isinstance(error, (claimlock.ClaimlockError,)):
+    if isinstance(error, claimlock.ClaimlockError):
         answer = {"kind": error.kind.value, "reason": error.reason, "message": str(error)}
         if error.retry_after is not None:
             answer["retryAfterMs"] = ms(error.retry_after)
@@ -244,38 +242,152 @@ def failed(error: BaseException) -> Answer:
 # -- both modes --------------------------------------------------------------------------------------------------------
 
 
-class Driver:
-    """Base class for both modes. Each command runs in its own task or thread."""
+type Doing = Callable[[Any, Command], Awaitable[Answer]]
 
-    def __init__(self) -> None:
+
+def loss_is_an_outcome(doing: Doing) -> Doing:
+    @functools.wraps(doing)
+    async def do(driver: Driver, command: Command) -> Answer:
+        try:
+            return await doing(driver, command)
+        except claimlock.LeaseLost as lost:
+            return {"outcome": "lost", "reason": lost.loss.reason.value}
+
+    return do
+
+
+class Driver:
+    """Base class for both modes. Each command runs in its own task or thread. On a thread, it never suspends."""
+
+    def __init__(self, client: Any) -> None:
+        self.client = client
+        self.running: dict[int, Any] = {}
         self.held: dict[str, Any] = {}
         self.works: dict[str, Any] = {}
         self.lingering: set[Any] = set()
 
-    def do_linger(self, command: Command) -> Any:
-        self.lingering.add(self.works[command["of"]])
+    async def result(self, call: Any) -> Any:
+        """The result of a call of this mode's client."""
+        raise NotImplementedError
+
+    def work(self, command: Command, handle: Any) -> Any:
+        """Waits for a ``finish`` or ``fail`` command, as a call of this mode."""
+        raise NotImplementedError
+
+    async def answer(self, command: Command) -> None:
+        try:
+            say({"id": command["id"], "ok": await self.do(command)})
+        except BaseException as error:
+            say({"id": command["id"], "error": failed(error)})
+        finally:
+            self.running.pop(command["id"], None)
+
+    async def do(self, command: Command) -> Answer:
+        doing: Callable[[Command], Awaitable[Answer]] | None = getattr(self, f"do_{command['do']}", None)
+        if doing is None:
+            raise Refused("UNSUPPORTED", f"unsupported command {command['do']!r}")
+        return await doing(command)
+
+    async def do_call(self, command: Command) -> Answer:
+        method = command["method"]
+        message = json_format.ParseDict(command.get("request", {}), getattr(pb, f"{method}Request")())
+        call = getattr(self.client, METHODS[method])(message, timeout=seconds(command, "timeoutMs"))
+        return dict(json_format.MessageToDict(await self.result(call)))
+
+    async def do_begin(self, command: Command) -> Answer:
+        attempt = await self.result(self.client.begin(request_of(command)))
+        if isinstance(attempt, outcome.Claimed):
+            self.held[command["as"]] = attempt.claim
+        return attempted(attempt)
+
+    @loss_is_an_outcome
+    async def do_complete(self, command: Command) -> Answer:
+        call = self.handle(command).complete(
+            response_of(command.get("response")),
+            retention=seconds(command, "retentionMs"),
+            response_retention=seconds(command, "responseRetentionMs"),
+        )
+        await self.result(call)
+        return {"outcome": "completed"}
+
+    @loss_is_an_outcome
+    async def do_abandon(self, command: Command) -> Answer:
+        call = self.handle(command).abandon(
+            claimlock.Effect(command.get("effect", "UNKNOWN")),
+            reason=command.get("reason", ""),
+            keep_checkpoint=command.get("keepCheckpoint", False),
+        )
+        await self.result(call)
+        return {"outcome": "abandoned"}
+
+    @loss_is_an_outcome
+    async def do_checkpoint(self, command: Command) -> Answer:
+        await self.result(self.handle(command).save_checkpoint(data(command["data"])))
+        return {"outcome": "saved"}
+
+    async def do_downstreamKey(self, command: Command) -> Answer:
+        return {"key": self.handle(command).downstream_key(command["name"])}
+
+    async def do_idempotent(self, command: Command) -> Answer:
+        try:
+            done = await self.result(self.client.idempotent(request_of(command), functools.partial(self.work, command)))
+        except claimlock.ClaimlockError as error:
+            refused = refusal(error)
+            if refused is None:
+                raise
+            return refused
+        return {"outcome": "done", "replayed": done.replayed, "response": told(done.response)}
+
+    async def do_finish(self, command: Command) -> Answer:
+        ordered = self.works.pop(command["of"], None)
+        if ordered is None:
+            raise Refused("INVALID", f"unknown work {command['of']!r}")
+        if not ordered.done():
+            ordered.set_result(self.ordered(command))
         return {}
 
-    def do_handOver(self, command: Command) -> Any:
-        try:
-            return {"ticket": self.handle(command).hand_over()}
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
+    do_fail = do_finish
 
-    def acquired(self, command: Command, lock: Any) -> Answer:
+    async def do_tryLock(self, command: Command) -> Answer:
+        return await self.do_lock(command | {"waitMs": 0})
+
+    @loss_is_an_outcome
+    async def do_lock(self, command: Command) -> Answer:
+        try:
+            lock = await self.result(acquire(self.client, command, seconds(command, "waitMs")))
+        except claimlock.LockHeld as error:
+            return held(error)
         self.held[command["as"]] = lock
         if "resources" in command:
             return {"outcome": "acquired", "fencingTokens": {k: str(v) for k, v in lock.fencing_tokens.items()}}
         return {"outcome": "acquired", "token": lock.token, "fencingToken": str(lock.fencing_token)}
 
-    def method(self, client: Any, command: Command) -> tuple[Any, Any]:
-        method = command["method"]
-        message = json_format.ParseDict(command.get("request", {}), getattr(pb, f"{method}Request")())
-        return getattr(client, METHODS[method]), message
+    do_lockAll = do_adopt = do_lock
 
-    @staticmethod
-    def called(answer: Any) -> Answer:
-        return dict(json_format.MessageToDict(answer))
+    @loss_is_an_outcome
+    async def do_renew(self, command: Command) -> Answer:
+        return renewed(await self.result(self.handle(command).renew(seconds(command, "leaseMs"))))
+
+    @loss_is_an_outcome
+    async def do_handOver(self, command: Command) -> Answer:
+        return {"ticket": self.handle(command).hand_over()}
+
+    @loss_is_an_outcome
+    async def do_release(self, command: Command) -> Answer:
+        return {"outcome": "released", "freeInMs": ms(await self.result(self.handle(command).release()) or 0)}
+
+    async def do_linger(self, command: Command) -> Answer:
+        self.lingering.add(self.works[command["of"]])
+        return {}
+
+    async def do_leader(self, command: Command) -> Answer:
+        return leader_of(await self.result(self.client.leader(command["resource"])))
+
+    async def do_cancel(self, command: Command) -> Answer:
+        running = self.running.get(command["call"])
+        if running is not None:
+            running.cancel()
+        return {}
 
     def handle(self, command: Command) -> Any:
         try:
@@ -310,18 +422,15 @@ def _raises(error: Exception) -> Callable[[], Any]:
     return work
 
 
-def done(result: outcome.Done[Any]) -> Answer:
-    return {"outcome": "done", "replayed": result.replayed, "response": told(result.response)}
-
-
 # -- asynchronous ------------------------------------------------------------------------------------------------------
 
 
 class AsyncDriver(Driver):
     def __init__(self) -> None:
-        super().__init__()
-        self.client = claimlock.AsyncClaimlock(pipeline=BY_PIPELINE)
-        self.running: dict[int, asyncio.Task[None]] = {}
+        super().__init__(claimlock.AsyncClaimlock(pipeline=BY_PIPELINE))
+
+    async def result(self, call: Any) -> Any:
+        return await call
 
     async def run(self) -> None:
         lines: asyncio.Queue[str] = asyncio.Queue()
@@ -339,76 +448,8 @@ class AsyncDriver(Driver):
                 await self.client.close(10)
                 say({"id": command["id"], "ok": {}})
                 return
-            task = asyncio.create_task(self.answer(command))
-            self.running[command["id"]] = task
-            task.add_done_callback(lambda _, number=command["id"]: self.running.pop(number, None))
+            self.running[command["id"]] = asyncio.create_task(self.answer(command))
         await self.client.close(10)
-
-    async def answer(self, command: Command) -> None:
-        try:
-            say({"id": command["id"], "ok": await self.do(command)})
-        except BaseException as error:
-            say({"id": command["id"], "error": failed(error)})
-
-    async def do(self, command: Command) -> Answer:
-        doing: Callable[[Command], Awaitable[Answer]] | None = getattr(self, f"do_{command['do']}", None)
-        if doing is None:
-            raise Refused("UNSUPPORTED", f"unsupported command {command['do']!r}")
-        return await doing(command)
-
-    async def do_call(self, command: Command) -> Answer:
-        method, message = self.method(self.client, command)
-        return self.called(await method(message, timeout=seconds(command, "timeoutMs")))
-
-    async def do_begin(self, command: Command) -> Answer:
-        attempt = await self.client.begin(request_of(command))
-        if isinstance(attempt, outcome.Claimed):
-            self.held[command["as"]] = attempt.claim
-        return attempted(attempt)
-
-    async def do_complete(self, command: Command) -> Answer:
-        try:
-            await self.handle(command).complete(
-                response_of(command.get("response")),
-                retention=seconds(command, "retentionMs"),
-                response_retention=seconds(command, "responseRetentionMs"),
-            )
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return {"outcome": "completed"}
-
-    async def do_abandon(self, command: Command) -> Answer:
-        try:
-            await self.handle(command).abandon(
-                claimlock.Effect(command.get("effect", "UNKNOWN")),
-                reason=command.get("reason", ""),
-                keep_checkpoint=command.get("keepCheckpoint", False),
-            )
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return {"outcome": "abandoned"}
-
-    async def do_checkpoint(self, command: Command) -> Answer:
-        try:
-            await self.handle(command).save_checkpoint(data(command["data"]))
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return {"outcome": "saved"}
-
-    async def do_downstreamKey(self, command: Command) -> Answer:
-        return {"key": self.handle(command).downstream_key(command["name"])}
-
-    async def do_idempotent(self, command: Command) -> Answer:
-        async def work(claim: Any) -> Any:
-            return await self.work(command, claim)
-
-        try:
-            return done(await self.client.idempotent(request_of(command), work))
-        except claimlock.ClaimlockError as error:
-            refused = refusal(error)
-            if refused is None:
-                raise
-            return refused
 
     async def do_withLock(self, command: Command) -> Answer:
         wait = seconds(command, "waitMs") or 0.0
@@ -431,24 +472,6 @@ class AsyncDriver(Driver):
         finally:
             watcher.cancel()
 
-    async def do_finish(self, command: Command) -> Answer:
-        ordered = self.works.pop(command["of"], None)
-        if ordered is None:
-            raise Refused("INVALID", f"unknown work {command['of']!r}")
-        if not ordered.done():
-            ordered.set_result(self.ordered(command))
-        return {}
-
-    do_fail = do_finish
-
-    async def do_tryLock(self, command: Command) -> Answer:
-        return await self.lock(command, 0.0)
-
-    async def do_lock(self, command: Command) -> Answer:
-        return await self.lock(command, seconds(command, "waitMs"))
-
-    do_lockAll = do_adopt = do_lock
-
     async def do_lead(self, command: Command) -> Answer:
         async def work(token: int) -> None:
             ordered = self.works[command["as"]] = asyncio.Future()
@@ -463,56 +486,17 @@ class AsyncDriver(Driver):
         await self.client.lead(command["resource"], work, holder=command.get("holder"), **election_of(command))
         return {"outcome": "done"}
 
-    async def do_linger(self, command: Command) -> Answer:
-        return super().do_linger(command)
-
-    async def do_leader(self, command: Command) -> Answer:
-        return leader_of(await self.client.leader(command["resource"]))
-
     async def do_observe(self, command: Command) -> None:
         async for leader in self.client.observe(command["resource"], **election_of(command)):
             say({"event": "leader", "of": command["as"], **leader_of(leader)})
-
-    async def lock(self, command: Command, wait: float | None) -> Answer:
-        try:
-            lock = await acquire(self.client, command, wait)
-        except claimlock.LockHeld as error:
-            return held(error)
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return self.acquired(command, lock)
-
-    async def do_renew(self, command: Command) -> Answer:
-        try:
-            return renewed(await self.handle(command).renew(seconds(command, "leaseMs")))
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-
-    async def do_handOver(self, command: Command) -> Answer:
-        return super().do_handOver(command)
-
-    async def do_release(self, command: Command) -> Answer:
-        try:
-            return {"outcome": "released", "freeInMs": ms(await self.handle(command).release() or 0)}
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
 
     async def do_lost(self, command: Command) -> Answer:
         since = time.monotonic()
         loss = await self.handle(command).lost
         return {"reason": loss.reason.value, "afterMs": ms(time.monotonic() - since)}
 
-    async def do_cancel(self, command: Command) -> Answer:
-        task = self.running.get(command["call"])
-        if task is not None:
-            task.cancel()
-        return {}
-
     async def do_fork(self, command: Command) -> Answer:
-        async def do() -> Answer:
-            return await self.do(command["inner"])
-
-        return await asyncio.to_thread(forked, lambda: asyncio.run(do()), self.client.as_sync())
+        return await asyncio.to_thread(forked, lambda: asyncio.run(self.do(command["inner"])), self.client.as_sync())
 
 
 # -- synchronous -------------------------------------------------------------------------------------------------------
@@ -534,7 +518,7 @@ class Running:
         with self.lock:
             self.is_cancelled = True
             if self.ordered is not None:
-                self.ordered.give(_cancels)
+                self.ordered.set_result(_cancels)
             elif self.op is not None:
                 self.op.cancel()
 
@@ -549,7 +533,7 @@ class Running:
         with self.lock:
             self.ordered = ordered
             if self.is_cancelled:
-                ordered.give(_cancels)
+                ordered.set_result(_cancels)
 
 
 def _cancels() -> Any:
@@ -557,13 +541,16 @@ def _cancels() -> Any:
 
 
 class OrderedWork:
-    """Work that blocks until it receives an action."""
+    """Work that blocks until it receives an action. It has the methods of the future that asynchronous work awaits."""
 
     def __init__(self) -> None:
         self._is_told = threading.Event()
         self._told: Callable[[], Any] | None = None
 
-    def give(self, work: Callable[[], Any]) -> None:
+    def done(self) -> bool:
+        return self._is_told.is_set()
+
+    def set_result(self, work: Callable[[], Any]) -> None:
         if self._told is None:
             self._told = work
         self._is_told.set()
@@ -576,11 +563,12 @@ class OrderedWork:
 
 class SyncDriver(Driver):
     def __init__(self) -> None:
-        super().__init__()
-        self.client = Claimlock(pipeline=BY_PIPELINE)
-        self.running: dict[int, Running] = {}
+        super().__init__(Claimlock(pipeline=BY_PIPELINE))
         self.here = threading.local()
         self.watch()
+
+    async def result(self, call: Any) -> Any:
+        return call
 
     def watch(self) -> None:
         """Tracks the operation that each thread waits for, so that its command can be cancelled."""
@@ -605,76 +593,14 @@ class SyncDriver(Driver):
                 return
             running = Running()
             self.running[command["id"]] = running
-            threading.Thread(target=self.answer, args=(command, running), daemon=True).start()
+            threading.Thread(target=self.serve, args=(command, running), daemon=True).start()
         self.client.close(10)
 
-    def answer(self, command: Command, running: Running) -> None:
+    def serve(self, command: Command, running: Running) -> None:
         self.here.running = running
-        try:
-            say({"id": command["id"], "ok": self.do(command)})
-        except BaseException as error:
-            say({"id": command["id"], "error": failed(error)})
-        finally:
-            self.running.pop(command["id"], None)
+        coroutines.block(self.answer(command))
 
-    def do(self, command: Command) -> Answer:
-        doing: Callable[[Command], Answer] | None = getattr(self, f"do_{command['do']}", None)
-        if doing is None:
-            raise Refused("UNSUPPORTED", f"unsupported command {command['do']!r}")
-        return doing(command)
-
-    def do_call(self, command: Command) -> Answer:
-        method, message = self.method(self.client, command)
-        return self.called(method(message, timeout=seconds(command, "timeoutMs")))
-
-    def do_begin(self, command: Command) -> Answer:
-        attempt = self.client.begin(request_of(command))
-        if isinstance(attempt, outcome.Claimed):
-            self.held[command["as"]] = attempt.claim
-        return attempted(attempt)
-
-    def do_complete(self, command: Command) -> Answer:
-        try:
-            self.handle(command).complete(
-                response_of(command.get("response")),
-                retention=seconds(command, "retentionMs"),
-                response_retention=seconds(command, "responseRetentionMs"),
-            )
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return {"outcome": "completed"}
-
-    def do_abandon(self, command: Command) -> Answer:
-        try:
-            self.handle(command).abandon(
-                claimlock.Effect(command.get("effect", "UNKNOWN")),
-                reason=command.get("reason", ""),
-                keep_checkpoint=command.get("keepCheckpoint", False),
-            )
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return {"outcome": "abandoned"}
-
-    def do_checkpoint(self, command: Command) -> Answer:
-        try:
-            self.handle(command).save_checkpoint(data(command["data"]))
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return {"outcome": "saved"}
-
-    def do_downstreamKey(self, command: Command) -> Answer:
-        return {"key": self.handle(command).downstream_key(command["name"])}
-
-    def do_idempotent(self, command: Command) -> Answer:
-        try:
-            return done(self.client.idempotent(request_of(command), lambda claim: self.work(command, claim)))
-        except claimlock.ClaimlockError as error:
-            refused = refusal(error)
-            if refused is None:
-                raise
-            return refused
-
-    def do_withLock(self, command: Command) -> Answer:
+    async def do_withLock(self, command: Command) -> Answer:
         wait = seconds(command, "waitMs") or 0.0
         with self.client.acquire(lock_of(command), wait=wait) as lock:
             self.work(command, lock)
@@ -689,34 +615,17 @@ class SyncDriver(Driver):
         def watch_for_a_loss() -> None:
             # Synchronous work is not cancelled on loss, so wait for the signal.
             if handle.lost.wait() and (command["do"] == "withLock" or handle.lost.loss is CLOSED):
-                ordered.give(lambda: handle.raise_if_lost())
+                ordered.set_result(lambda: handle.raise_if_lost())
 
         threading.Thread(target=watch_for_a_loss, daemon=True).start()
         return ordered.do()
 
-    def do_finish(self, command: Command) -> Answer:
-        ordered = self.works.pop(command["of"], None)
-        if ordered is None:
-            raise Refused("INVALID", f"unknown work {command['of']!r}")
-        ordered.give(self.ordered(command))
-        return {}
-
-    do_fail = do_finish
-
-    def do_tryLock(self, command: Command) -> Answer:
-        return self.lock(command, 0.0)
-
-    def do_lock(self, command: Command) -> Answer:
-        return self.lock(command, seconds(command, "waitMs"))
-
-    do_lockAll = do_adopt = do_lock
-
-    def do_lead(self, command: Command) -> Answer:
+    async def do_lead(self, command: Command) -> Answer:
         def work(token: int, cancelled: threading.Event) -> None:
             ordered = self.works[command["as"]] = OrderedWork()
             say(event := {"event": "working", "of": command["as"], "fencingToken": str(token)})
             while not cancelled.wait(0.005):
-                if ordered._is_told.is_set():
+                if ordered.done():
                     return ordered.do()
             say(event | {"event": "cancelled"})
             if ordered in self.lingering:
@@ -728,51 +637,21 @@ class SyncDriver(Driver):
             raise Cancelled()
         return {"outcome": "done"}
 
-    def do_leader(self, command: Command) -> Answer:
-        return leader_of(self.client.leader(command["resource"]))
-
-    def do_observe(self, command: Command) -> Answer:
+    async def do_observe(self, command: Command) -> Answer:
         stop = self.here.running.stop = threading.Event()
         for leader in self.client.observe(command["resource"], stop=stop, **election_of(command)):
             say({"event": "leader", "of": command["as"], **leader_of(leader)})
         raise Cancelled()
 
-    def lock(self, command: Command, wait: float | None) -> Answer:
-        try:
-            lock = acquire(self.client, command, wait)
-        except claimlock.LockHeld as error:
-            return held(error)
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-        return self.acquired(command, lock)
-
-    def do_renew(self, command: Command) -> Answer:
-        try:
-            return renewed(self.handle(command).renew(seconds(command, "leaseMs")))
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-
-    def do_release(self, command: Command) -> Answer:
-        try:
-            return {"outcome": "released", "freeInMs": ms(self.handle(command).release() or 0)}
-        except claimlock.LeaseLost as lost:
-            return {"outcome": "lost", "reason": lost.loss.reason.value}
-
-    def do_lost(self, command: Command) -> Answer:
+    async def do_lost(self, command: Command) -> Answer:
         since = time.monotonic()
         signal = self.handle(command).lost
         signal.wait()
         reason = signal.reason
         return {"reason": reason.value if reason else "UNKNOWN", "afterMs": ms(time.monotonic() - since)}
 
-    def do_cancel(self, command: Command) -> Answer:
-        running = self.running.get(command["call"])
-        if running is not None:
-            running.cancel()
-        return {}
-
-    def do_fork(self, command: Command) -> Answer:
-        return forked(lambda: self.do(command["inner"]), self.client)
+    async def do_fork(self, command: Command) -> Answer:
+        return forked(lambda: coroutines.block(self.do(command["inner"])), self.client)
 
 
 def forked(do: Callable[[], Answer], client: Claimlock) -> Answer:

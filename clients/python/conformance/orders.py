@@ -6,7 +6,7 @@ import inspect
 import json
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
@@ -72,6 +72,11 @@ class Made:
     pieces: list[bytes] | Iterator[bytes] = field(default_factory=list)
     streamed: bool = False
 
+    async def flushed(self) -> AsyncIterator[bytes]:
+        for piece in self.pieces:
+            yield piece
+            await asyncio.sleep(0)
+
 
 class Orders:
     """The order service's in-memory state."""
@@ -110,10 +115,45 @@ class Orders:
         with self._lock:
             return self._gates.setdefault(name, Gate())
 
-    def count_run(self, key: str | None) -> None:
+    def start(self, headers: Any) -> Do:
+        """Counts a run of the handler, and returns its instructions."""
+        key = headers.get("Idempotency-Key")
         bare = parse_key([] if key is None else [key.encode("latin-1")])
         with self._lock:
             self.runs[bare or ""] += 1
+        return Do(headers.get("X-Do"))
+
+    def work(self, headers: Any, handle: Any) -> Do:
+        """The part of a blocking handler that precedes its response."""
+        do = self.start(headers)
+        if "gate" in do:
+            self.gate(do["gate"]).wait()
+        if "until-lost" in do:
+            handle.lost.wait()
+        if "checkpoint" in do:
+            handle.save_checkpoint(b"saved")
+        do.maybe_throw()
+        return do
+
+    async def work_async(self, headers: Any, handle: Any) -> Do:
+        do = self.start(headers)
+        if "gate" in do:
+            await self.gate(do["gate"]).wait_async()
+        if "until-lost" in do:
+            await handle.lost
+        if "checkpoint" in do:
+            await handle.save_checkpoint(b"saved")
+        do.maybe_throw()
+        return do
+
+    def flag_later(self, name: str) -> threading.Thread:
+        """A background task, for the frameworks that have none. Start it when the response has ended."""
+
+        def flag() -> None:
+            self.gate(name).wait()
+            self.flags.add(name)
+
+        return threading.Thread(target=flag, daemon=True)
 
     def counting(self, hook: str) -> Any:
         def count(event: Event[Any]) -> None:

@@ -1,9 +1,6 @@
 """The conformance suite's order service on Django, served by gunicorn, or by uvicorn with `--asgi`."""
 
-import asyncio
 import sys
-import threading
-from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -51,42 +48,22 @@ class Redirects(MiddlewareMixin):
 
 
 @limit
-def order(request: HttpRequest) -> HttpResponseBase:
-    do, handle = started(request)
-    if "gate" in do:
-        orders.gate(do["gate"]).wait()
-    if "until-lost" in do:
-        handle.lost.wait()
-    if "checkpoint" in do:
-        handle.save_checkpoint(b"saved")
-    return finished(request, do, handle)
+def order(request: Any) -> HttpResponseBase:
+    return finished(request, orders.work(request.headers, request.idempotency))
 
 
 @limit
-async def order_async(request: HttpRequest) -> HttpResponseBase:
-    do, handle = started(request)
-    if "gate" in do:
-        await orders.gate(do["gate"]).wait_async()
-    if "until-lost" in do:
-        await handle.as_async().lost
-    if "checkpoint" in do:
-        await handle.as_async().save_checkpoint(b"saved")
-    return finished(request, do, handle)
+async def order_async(request: Any) -> HttpResponseBase:
+    handle = request.idempotency and request.idempotency.as_async()
+    return finished(request, await orders.work_async(request.headers, handle))
 
 
-def started(request: HttpRequest) -> tuple[Do, Any]:
-    orders.count_run(request.headers.get("Idempotency-Key"))
-    return Do(request.headers.get("X-Do")), request.idempotency  # type: ignore[attr-defined]
-
-
-def finished(request: HttpRequest, do: Do, handle: Any) -> HttpResponseBase:
-    do.maybe_throw()
+def finished(request: Any, do: Do) -> HttpResponseBase:
+    handle = request.idempotency
     made = orders.make(do, request.headers.get("X-User"), request.content_type or "", request.body, handle)
     response = respond(made)
     if "background" in do:
-        # Django has no background tasks: a thread that starts when the response has ended.
-        work = threading.Thread(target=later, args=(do["background"],), daemon=True)
-        on_close(response, work.start)
+        on_close(response, orders.flag_later(do["background"]).start)
     return response
 
 
@@ -95,7 +72,7 @@ def respond(made: Made) -> HttpResponseBase:
     if not made.streamed:
         response = HttpResponse(b"".join(made.pieces), status=made.status)
     elif ASGI:
-        response = StreamingHttpResponse(flushed(made), status=made.status)
+        response = StreamingHttpResponse(made.flushed(), status=made.status)
     else:
         response = StreamingHttpResponse(made.pieces, status=made.status)
     del response["Content-Type"]
@@ -108,17 +85,6 @@ def respond(made: Made) -> HttpResponseBase:
             # WSGI leaves hop-by-hop headers to the server.
             response[name] = value
     return response
-
-
-async def flushed(made: Made) -> AsyncIterator[bytes]:
-    for piece in made.pieces:
-        yield piece
-        await asyncio.sleep(0)
-
-
-def later(name: str) -> None:
-    orders.gate(name).wait()
-    orders.flags.add(name)
 
 
 def read(request: HttpRequest, number: int) -> HttpResponse:

@@ -3,9 +3,7 @@
 It uses the ASGI middleware, or with `--routes`, `idempotent_route` on every route.
 """
 
-import asyncio
 import sys
-from collections.abc import AsyncIterator
 from typing import Any
 
 from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
@@ -15,7 +13,7 @@ from starlette.background import BackgroundTask
 
 from claimlock.asgi import IdempotencyMiddleware, Rule
 from claimlock.fastapi import idempotent, idempotent_route
-from orders import ORIGINS, REDIRECTS, Do, Made, Orders, limited
+from orders import ORIGINS, REDIRECTS, Made, Orders, limited
 from orders_server import serve_asgi
 
 orders = Orders()
@@ -25,16 +23,8 @@ limit = limited(lambda request: request.headers.get("x-limit"), lambda status: R
 
 @limit
 async def order(request: Request) -> Response:
-    orders.count_run(request.headers.get("idempotency-key"))
-    do = Do(request.headers.get("x-do"))
     handle = request.state.idempotency
-    if "gate" in do:
-        await orders.gate(do["gate"]).wait_async()
-    if "until-lost" in do:
-        await handle.lost
-    if "checkpoint" in do:
-        await handle.save_checkpoint(b"saved")
-    do.maybe_throw()
+    do = await orders.work_async(request.headers, handle)
     content_type = request.headers.get("content-type", "")
     made = orders.make(do, request.headers.get("x-user"), content_type, await request.body(), handle)
     return respond(made, BackgroundTask(later, do["background"]) if "background" in do else None)
@@ -43,7 +33,7 @@ async def order(request: Request) -> Response:
 def respond(made: Made, background: BackgroundTask | None) -> Response:
     response: Response
     if made.streamed:
-        response = StreamingResponse(flushed(made), made.status, background=background)
+        response = StreamingResponse(made.flushed(), made.status, background=background)
     else:
         response = Response(b"".join(made.pieces), made.status, background=background)
         if made.status == 204:
@@ -51,12 +41,6 @@ def respond(made: Made, background: BackgroundTask | None) -> Response:
     for name, value in made.headers:
         response.headers.append(name, value)
     return response
-
-
-async def flushed(made: Made) -> AsyncIterator[bytes]:
-    for piece in made.pieces:
-        yield piece
-        await asyncio.sleep(0)
 
 
 async def later(name: str) -> None:

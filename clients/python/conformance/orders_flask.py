@@ -4,7 +4,6 @@ It uses the view decorator, or with `--wsgi`, the WSGI middleware.
 """
 
 import sys
-import threading
 from typing import Any
 
 from flask import Flask, Response, abort, g, redirect, request
@@ -12,7 +11,7 @@ from flask_cors import cross_origin
 
 from claimlock.flask import current_claim, idempotent
 from claimlock.wsgi import IdempotencyMiddleware, Rule
-from orders import HOP_BY_HOP, ORIGINS, REDIRECTS, Do, Orders, limited
+from orders import HOP_BY_HOP, ORIGINS, REDIRECTS, Orders, limited
 from orders_server import serve_wsgi
 
 WSGI = "--wsgi" in sys.argv
@@ -35,28 +34,15 @@ def redirects() -> Any:
 
 @limited(lambda: request.headers.get("X-Limit"), lambda status: Response(status=status))
 def order() -> Response:
-    orders.count_run(request.headers.get("Idempotency-Key"))
-    do = Do(request.headers.get("X-Do"))
-    handle: Any = current_claim()
-    if "gate" in do:
-        orders.gate(do["gate"]).wait()
-    if "until-lost" in do:
-        handle.lost.wait()
-    if "checkpoint" in do:
-        handle.save_checkpoint(b"saved")
-    do.maybe_throw()
+    handle = current_claim()
+    do = orders.work(request.headers, handle)
     made = orders.make(do, request.headers.get("X-User"), request.mimetype, request.get_data(), handle)
     response = Response(iter(made.pieces) if made.streamed else b"".join(made.pieces), made.status)
     del response.headers["Content-Type"]
     response.headers.extend([header for header in made.headers if header[0] not in HOP_BY_HOP])
     if "background" in do:
-        response.call_on_close(threading.Thread(target=later, args=(do["background"],), daemon=True).start)
+        response.call_on_close(orders.flag_later(do["background"]).start)
     return response
-
-
-def later(name: str) -> None:
-    orders.gate(name).wait()
-    orders.flags.add(name)
 
 
 @app.get("/orders/<int:number>")
