@@ -7,10 +7,11 @@ import subprocess
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from claimlock import Claimlock
+from claimlock import Claim, Claimlock, Request, outcome
 from claimlock.testing import find_binary
 
 from .shared.harness import until
@@ -42,10 +43,33 @@ def postgres() -> Iterator[str]:
         yield url
 
 
+@pytest.fixture
+def db(postgres: str) -> Iterator[Any]:
+    with pytest.importorskip("psycopg").connect(postgres, autocommit=True) as connection:
+        connection.execute("CREATE TABLE IF NOT EXISTS orders (id serial, key text)")
+        yield connection
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
 @pytest.fixture(scope="session")
 def schema() -> str:
     """The application schema."""
     return subprocess.check_output([find_binary(), "schema"], text=True)
+
+
+def claimed(client: Claimlock, key: str, **options: Any) -> Claim:
+    """Claims a key with the policy TAKE_OVER."""
+    attempt = client.begin(Request(key, on_lease_over="take_over", **options))
+    assert isinstance(attempt, outcome.Claimed)
+    return attempt.claim
+
+
+def never(*_: object) -> Any:
+    pytest.fail("the work must not run")
 
 
 @contextlib.contextmanager

@@ -10,7 +10,7 @@ from django.http.response import HttpResponseBase
 from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
-from django.views.decorators.csrf import csrf_exempt, csrf_protect
+from django.views.decorators.csrf import csrf_exempt
 
 from claimlock import NoEffect
 from claimlock.django import idempotent, not_idempotent
@@ -199,5 +199,4 @@ urlpatterns = [
     path("class", ByClass.as_view()),
     path("optional", optional),
     path("alone", alone),
-    path("protected", csrf_protect(work)),
 ]

@@ -1,8 +1,8 @@
 """ASGI middleware behaviour that the HTTP suite does not cover."""
 
 import asyncio
-import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -26,6 +26,8 @@ from claimlock.asgi import Request as Incoming
 from claimlock.fastapi import Claimed, idempotent, idempotent_route, not_idempotent
 from claimlock.http import BadOptions, Event
 
+from .conftest import claimed
+
 REPLAYED = "idempotency-replayed"
 
 
@@ -39,6 +41,9 @@ class Runs:
         self.count += 1
         return f"run {self.count}"
 
+    async def endpoint(self, request: Any) -> PlainTextResponse:
+        return PlainTextResponse(self.next())
+
 
 @pytest.fixture
 def runs() -> Runs:
@@ -50,6 +55,18 @@ def options(claimlock_client: Claimlock, name: str) -> dict[str, Any]:
     return {"client": claimlock_client, "scope": lambda request: name, "on_lease_over": "take_over"}
 
 
+def starlette(endpoint: Any, options: dict[str, Any], path: str = "/") -> Starlette:
+    middleware = [Middleware(IdempotencyMiddleware, **options)]
+    return Starlette(routes=[Route(path, endpoint, methods=["POST"])], middleware=middleware)
+
+
+def fastapi(endpoint: Any, options: dict[str, Any]) -> FastAPI:
+    app = FastAPI()
+    app.add_middleware(IdempotencyMiddleware, **options)
+    app.post("/")(endpoint)
+    return app
+
+
 def twice(client: TestClient, path: str = "/", key: str = "k", **request: Any) -> tuple[Any, Any]:
     headers = {"Idempotency-Key": key, **request.pop("headers", {})}
     return client.post(path, headers=headers, **request), client.post(path, headers=headers, **request)
@@ -57,14 +74,11 @@ def twice(client: TestClient, path: str = "/", key: str = "k", **request: Any) -
 
 class TestPerRoute:
     def test_single_starlette_route(self, options: dict[str, Any], runs: Runs) -> None:
-        async def work(request: Any) -> PlainTextResponse:
-            return PlainTextResponse(runs.next())
-
         protect = [Middleware(IdempotencyMiddleware, **options)]
         app = Starlette(
             routes=[
-                Route("/safe", work, methods=["POST"], middleware=protect),
-                Route("/bare", work, methods=["POST"]),
+                Route("/safe", runs.endpoint, methods=["POST"], middleware=protect),
+                Route("/bare", runs.endpoint, methods=["POST"]),
             ]
         )
         client = TestClient(app)
@@ -121,12 +135,9 @@ class TestPerRoute:
         assert second.headers[REPLAYED] == "true"
 
     def test_outermost_middleware_wins(self, options: dict[str, Any], runs: Runs) -> None:
-        async def work(request: Any) -> PlainTextResponse:
-            return PlainTextResponse(runs.next())
-
         inner = [Middleware(IdempotencyMiddleware, **{**options, "header": "X-Other"})]
         app = Starlette(
-            routes=[Route("/", work, methods=["POST"], middleware=inner)],
+            routes=[Route("/", runs.endpoint, methods=["POST"], middleware=inner)],
             middleware=[Middleware(IdempotencyMiddleware, **options)],
         )
         for other in ({}, {"X-Other": "different"}):
@@ -134,15 +145,12 @@ class TestPerRoute:
         assert [each.text for each in twice(TestClient(app, headers={"X-Other": "k"}))] == ["run 1"] * 2
 
     def test_path_rules_under_a_mount(self, options: dict[str, Any], runs: Runs) -> None:
-        async def work(request: Request) -> PlainTextResponse:
-            return PlainTextResponse(runs.next())
-
         rules = [
             Rule("/hooks/*", protect=False),
             Rule("/orders/{id}/notes", required=False),
             Rule("/orders/{id}", methods=["PUT"]),
         ]
-        inner = Starlette(routes=[Route("/{path:path}", work, methods=["POST", "PUT"])])
+        inner = Starlette(routes=[Route("/{path:path}", runs.endpoint, methods=["POST", "PUT"])])
         protected = IdempotencyMiddleware(inner, rules=rules, **options)
         client = TestClient(Starlette(routes=[Mount("/api", protected)]))
         for method, path, status in [
@@ -164,11 +172,7 @@ class TestApplication:
             runs.next()
             return PlainTextResponse(str(len(await request.body())))
 
-        app = Starlette(
-            routes=[Route("/", work, methods=["POST"])],
-            middleware=[Middleware(IdempotencyMiddleware, max_body=3_000_000, **options)],
-        )
-        client = TestClient(app)
+        client = TestClient(starlette(work, options | {"max_body": 3_000_000}))
         first, second = twice(client, content=b"x" * 2_500_000)
         assert first.text == second.text == "2500000"
         refused = client.post("/", content=b"x" * 3_000_001, headers={"Idempotency-Key": "other"})
@@ -228,9 +232,7 @@ class TestApplication:
         async def work(request: Any) -> PlainTextResponse:
             return PlainTextResponse(runs.next(), background=BackgroundTask(fail) if runs.count == 1 else None)
 
-        app = Starlette(
-            routes=[Route("/", work, methods=["POST"])], middleware=[Middleware(IdempotencyMiddleware, **options)]
-        )
+        app = starlette(work, options)
         with pytest.raises(RuntimeError, match="after the response"):
             TestClient(app).post("/", headers={"Idempotency-Key": "k"})
         assert TestClient(app).post("/", headers={"Idempotency-Key": "k"}).headers[REPLAYED] == "true"
@@ -333,38 +335,28 @@ class TestApplication:
         assert (first.status_code, second.status_code) == (status, retry)
 
     def test_nested_no_effect_keeps_key(self, claimlock_client: Claimlock, options: dict[str, Any], name: str) -> None:
-        app = FastAPI()
-        app.add_middleware(IdempotencyMiddleware, **{**options, "on_lease_over": "mark_uncertain"})
-
         def declined(_: object) -> None:
             raise NoEffect
 
-        @app.post("/")
         def work() -> None:
             claimlock_client.idempotent(claimlock.Request(name + "-inner", on_lease_over="take_over"), declined)
 
+        app = fastapi(work, options | {"on_lease_over": "mark_uncertain"})
         first, second = twice(TestClient(app, raise_server_exceptions=False))
         assert (first.status_code, second.status_code) == (500, 409)
 
     def test_sync_endpoint_uses_claim(self, claimlock_client: Claimlock, options: dict[str, Any], name: str) -> None:
-        app = FastAPI()
-        app.add_middleware(IdempotencyMiddleware, **options)
-
-        @app.post("/")
         def work(request: Request) -> str:
             handle = request.state.idempotency.as_sync()
             handle.save_checkpoint(b"half-way")
             assert not handle.lost.is_set()
             raise RuntimeError("fell over")
 
-        client = TestClient(app, raise_server_exceptions=False)
+        client = TestClient(fastapi(work, options), raise_server_exceptions=False)
         assert client.post("/", headers={"Idempotency-Key": "k"}).status_code == 500
-        attempt = claimlock_client.begin(
-            Claiming("k", scope=name, operation="POST /", body=b"", on_lease_over="take_over")
-        )
-        assert isinstance(attempt, outcome.Claimed)
-        assert (attempt.claim.taken_over, attempt.claim.checkpoint) == (True, b"half-way")
-        attempt.claim.abandon()
+        claim = claimed(claimlock_client, "k", scope=name, operation="POST /", body=b"")
+        assert (claim.taken_over, claim.checkpoint) == (True, b"half-way")
+        claim.abandon()
 
     def test_dependency_commit_failure(self, options: dict[str, Any], runs: Runs) -> None:
         def session() -> Iterator[None]:
@@ -373,14 +365,11 @@ class TestApplication:
                 raise RuntimeError("the commit failed")
 
         depends_on_session = Depends(session, scope="function")
-        app = FastAPI()
-        app.add_middleware(IdempotencyMiddleware, **options)
 
-        @app.post("/")
         async def work(session: None = depends_on_session) -> str:
             return runs.next()
 
-        client = TestClient(app, raise_server_exceptions=False)
+        client = TestClient(fastapi(work, options), raise_server_exceptions=False)
         first, second = twice(client)
         assert (first.status_code, second.json()) == (500, "run 2")
 
@@ -395,29 +384,22 @@ class TestOptions:
             await asyncio.sleep(0)
             return name
 
-        async def claimed(event: Event[Incoming]) -> None:
+        async def on_claimed(event: Event[Incoming]) -> None:
             events.append(event)
             raise RuntimeError("a hook that fails")
 
         def replayed(event: Event[Incoming]) -> None:
             events.append(event)
 
-        app = FastAPI()
-        app.add_middleware(
-            IdempotencyMiddleware,
-            client=claimlock_client,
-            scope=scope,
-            on_lease_over=OnLeaseOver.TAKE_OVER,
-            fingerprint=lambda request: request.json()["order"],
-            on_claimed=claimed,
-            on_replayed=replayed,
-        )
-
-        @app.post("/")
-        async def work() -> str:
-            return runs.next()
-
-        client = TestClient(app)
+        options = {
+            "client": claimlock_client,
+            "scope": scope,
+            "on_lease_over": OnLeaseOver.TAKE_OVER,
+            "fingerprint": lambda request: request.json()["order"],
+            "on_claimed": on_claimed,
+            "on_replayed": replayed,
+        }
+        client = TestClient(fastapi(runs.next, options))
         answers = [client.post("/", headers={"Idempotency-Key": "k"}, json={"order": 1, "try": n}) for n in (1, 2)]
         assert [answer.json() for answer in answers] == ["run 1", "run 1"]
         assert client.post("/", headers={"Idempotency-Key": "k"}, json={"order": 2}).status_code == 422
@@ -428,19 +410,9 @@ class TestOptions:
         assert "a hook that fails" in caplog.text
 
     def test_restore_starlette_response(self, options: dict[str, Any], runs: Runs) -> None:
-        app = FastAPI()
-        app.add_middleware(
-            IdempotencyMiddleware,
-            store_as=lambda response, request: {"is": "kept"},
-            restore=lambda kept, request: JSONResponse(kept, 202, headers={"Set-Cookie": "a=b"}),
-            **options,
-        )
-
-        @app.post("/")
-        async def work() -> str:
-            return runs.next()
-
-        first, second = twice(TestClient(app))
+        options["store_as"] = lambda response, request: {"is": "kept"}
+        options["restore"] = lambda kept, request: JSONResponse(kept, 202, headers={"Set-Cookie": "a=b"})
+        first, second = twice(TestClient(fastapi(runs.next, options)))
         assert (first.json(), second.json(), second.status_code) == ("run 1", {"is": "kept"}, 202)
         assert second.headers[REPLAYED] == "true"
         assert "set-cookie" not in second.headers
@@ -449,15 +421,11 @@ class TestOptions:
         def stored(name: str, by_default: bool) -> bool:
             return name == "set-cookie" or (by_default and name != "x-request-id")
 
-        app = FastAPI()
-        app.add_middleware(IdempotencyMiddleware, response_headers=stored, **options)
-
-        @app.post("/")
         async def work() -> JSONResponse:
             headers = {"Set-Cookie": "a=b", "X-Request-Id": "1", "Connection": "X-Hop", "X-Hop": "1", "X-Kept": "1"}
             return JSONResponse("done", headers=headers)
 
-        _, second = twice(TestClient(app))
+        _, second = twice(TestClient(fastapi(work, options | {"response_headers": stored})))
         assert {name for name in second.headers if name.startswith(("x-", "set"))} == {"set-cookie", "x-kept"}
 
     @pytest.mark.parametrize(
@@ -482,25 +450,12 @@ class TestOptions:
         def broken(status: int) -> bool:
             raise RuntimeError("a predicate that fails")
 
-        app = FastAPI()
-        app.add_middleware(IdempotencyMiddleware, stored_statuses=broken, **options)
-
-        @app.post("/")
-        async def work() -> str:
-            return runs.next()
-
-        first, second = twice(TestClient(app))
+        first, second = twice(TestClient(fastapi(runs.next, options | {"stored_statuses": broken})))
         assert first.json() == second.json() == "run 1"
 
 
 def test_operation_is_the_raw_path(claimlock_client: Claimlock, options: dict[str, Any], name: str) -> None:
-    async def work(request: Any) -> PlainTextResponse:
-        return PlainTextResponse("done")
-
-    inner = Starlette(
-        routes=[Route("/{path:path}", work, methods=["POST"])],
-        middleware=[Middleware(IdempotencyMiddleware, **options)],
-    )
+    inner = starlette(lambda request: PlainTextResponse("done"), options, "/{path:path}")
     client = TestClient(Starlette(routes=[Mount("/api", inner)]))
     assert client.post("/api/a%2Fb?c=%20d", headers={"Idempotency-Key": "k"}).text == "done"
     attempt = claimlock_client.begin(
@@ -579,22 +534,12 @@ def sending(sent: list[Any]) -> Callable[[Any], Any]:
 
 def test_client_shared_across_loops(options: dict[str, Any], runs: Runs) -> None:
     """Each TestClient runs its own event loop on its own thread."""
-    app = FastAPI()
-    app.add_middleware(IdempotencyMiddleware, wait=10, **options)
 
-    @app.post("/")
     async def work() -> str:
         await asyncio.sleep(0.1)
         return runs.next()
 
-    answers: list[str] = []
-
-    def ask() -> None:
-        answers.append(TestClient(app).post("/", headers={"Idempotency-Key": "k"}).json())
-
-    threads = [threading.Thread(target=ask) for _ in range(5)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    app = fastapi(work, options | {"wait": 10})
+    with ThreadPoolExecutor(5) as pool:
+        answers = list(pool.map(lambda _: TestClient(app).post("/", headers={"Idempotency-Key": "k"}).json(), range(5)))
     assert answers == ["run 1"] * 5

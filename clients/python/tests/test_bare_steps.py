@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("psycopg")
 
-from .test_step_drivers import anyio_backend, app, db  # noqa: F401
+from .test_step_drivers import app  # noqa: F401
 
 # isort: split
 import attrs

@@ -13,7 +13,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
-from claimlock import AsyncClaim, CallFailed, Claimlock, LeaseLost, Loss, LossReason, Request, outcome
+from claimlock import AsyncClaim, CallFailed, Claimlock, Effect, LeaseLost, Loss, LossReason, Request, outcome
 from claimlock._core.failure import failure, interrupted
 from claimlock.asgi import IdempotencyMiddleware
 from claimlock.http import Event
@@ -95,7 +95,7 @@ def test_complete_retried_after_reclaim(claimlock_client: Claimlock, name: str) 
 
     async def lose(*_: Any, **__: Any) -> None:
         # The key's record is gone, as after data loss in the store.
-        await claims[0].abandon("NONE")  # type: ignore[arg-type]
+        await claims[0]._claim.abandon(Effect.NONE, "")
         raise LeaseLost("lost", loss=Loss(LossReason.NOT_FOUND))
 
     async def refuse(*_: Any, **__: Any) -> None:
@@ -107,7 +107,7 @@ def test_complete_retried_after_reclaim(claimlock_client: Claimlock, name: str) 
         attempt = await real.begin(request)
         if isinstance(attempt, outcome.Claimed):
             claims.append(attempt.claim)
-            attempt.claim.complete = lose if len(claims) == 1 else refuse  # type: ignore[method-assign]
+            attempt.claim._claim.complete = lose if len(claims) == 1 else refuse  # type: ignore[method-assign]
         return attempt
 
     app = App(Service(begin), wait=20)

@@ -59,8 +59,6 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def _answers(redis: Redis) -> bool:
     try:
         return bool(redis.ping())
-    except OSError:
-        return False
     except Exception:
         return False
 

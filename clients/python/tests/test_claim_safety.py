@@ -16,11 +16,8 @@ from claimlock.celery import idempotent_task
 from claimlock.testing import Service
 from claimlock.v1 import coordination_pb2 as pb
 
+from .conftest import never
 from .operator_ import is_claimed
-
-
-def never(*_: object) -> Any:
-    pytest.fail("the work must not run")
 
 
 @pytest.mark.parametrize(

@@ -89,23 +89,20 @@ class TestView:
         assert second[REPLAYED] == "true"
 
     @BOTH
-    def test_exception_is_never_stored(self, configure: Configure, ask: Any) -> None:
-        configure(stored_statuses=range(200, 600))
-        first, second = ask("/throwing")
-        assert (first.status_code, second.content) == (500, b"run 2")
-
-    @BOTH
-    def test_no_effect_frees_key(self, configure: Configure, ask: Any) -> None:
-        configure(on_lease_over="mark_uncertain")
-        first, second = ask("/harmless")
-        assert (first.status_code, second.content) == (500, b"run 2")
-
-    @BOTH
-    def test_error_marks_uncertain(self, configure: Configure, ask: Any) -> None:
-        configure(on_lease_over="mark_uncertain")
-        first, second = ask("/throwing")
-        assert (first.status_code, second.status_code) == (500, 409)
-        assert second.json()["type"].endswith("/uncertain")
+    @pytest.mark.parametrize(
+        ("path", "options", "status", "content"),
+        [
+            ("/throwing", {"stored_statuses": range(200, 600)}, 200, "run 2"),
+            ("/harmless", {"on_lease_over": "mark_uncertain"}, 200, "run 2"),
+            ("/throwing", {"on_lease_over": "mark_uncertain"}, 409, '/uncertain"'),
+        ],
+        ids=["never stored", "no effect frees the key", "marks uncertain"],
+    )
+    def test_exception(self, configure: Configure, ask: Any, path: str, options: Any, status: int, content: str):
+        configure(**options)
+        first, second = ask(path)
+        assert (first.status_code, second.status_code) == (500, status)
+        assert content in second.text
 
     def test_converted_no_effect_frees_key(self, configure: Configure) -> None:
         # Django calls the innermost first, so an outer middleware sees the exception after ours.

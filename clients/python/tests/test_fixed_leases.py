@@ -23,9 +23,7 @@ from claimlock.celery import current_lock, locked_task
 from .conftest import eventually
 from .operator_ import is_held, lease_left
 from .test_processes import run
-from .test_step_drivers import db, entered  # noqa: F401
-
-# ruff: noqa: F811 (the db fixture is imported)
+from .test_step_drivers import entered
 
 
 @pytest.fixture(params=["sync", "async"])

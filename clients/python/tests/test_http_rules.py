@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from claimlock.http import Problem, Response, redirect
-from claimlock.http.client_adapter import run
 from claimlock.http.fingerprint import custom_fingerprint, is_json
 from claimlock.http.response import stored_headers
 from claimlock.http.response_buffer import ResponseBuffer
@@ -86,16 +85,6 @@ def test_spool_is_rereadable() -> None:
         read += len(spool.read())
     assert read == 2_000_000
     spool.close()
-
-
-def test_coroutine_runs_without_loop() -> None:
-    async def inner() -> int:
-        return 7
-
-    async def outer() -> int:
-        return await inner() + 1
-
-    assert run(outer()) == 8
 
 
 def test_all_problems_are_documented() -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -26,34 +27,22 @@ from claimlock import (
     outcome,
 )
 from claimlock.testing import Proxy, Service, fixed_tokens
+from claimlock.v1 import coordination_pb2 as pb
 
-from .conftest import hurried
-
-
-def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
-    assert isinstance(attempt, outcome.Claimed)
-    return attempt.claim
+from .conftest import claimed, hurried, never
 
 
-def test_runs_once_and_replays(claimlock_client: Claimlock, name: str) -> None:
-    runs = []
-
-    def work(claim: Claim) -> object:
-        runs.append(claim.attempt)
-        return {"order": 7, "pair": (1, 2), "none": None}
-
-    first = claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work)
-    second = claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work)
+@pytest.mark.parametrize(
+    ("result", "value"),
+    [({"order": 7, "pair": (1, 2), "none": None}, {"order": 7, "pair": [1, 2], "none": None}), (None, None)],
+)
+def test_runs_once_and_replays(claimlock_client: Claimlock, name: str, result: object, value: object) -> None:
+    request, runs = Request(name, on_lease_over="take_over"), []
+    first = claimlock_client.idempotent(request, lambda claim: runs.append(claim.attempt) or result)
+    second = claimlock_client.idempotent(request, never)
     assert runs == [1]
     assert (first.replayed, second.replayed) == (False, True)
-    assert first.value == second.value == {"order": 7, "pair": [1, 2], "none": None}
-
-
-def test_none_result_runs_once(claimlock_client: Claimlock, name: str) -> None:
-    assert claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: None).value is None
-    again = claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: pytest.fail("it was done"))
-    assert again.replayed
-    assert again.value is None
+    assert first.value == second.value == value
 
 
 def test_store_as_reference(claimlock_client: Claimlock, name: str) -> None:
@@ -86,21 +75,19 @@ def test_different_request_mismatches(claimlock_client: Claimlock, name: str) ->
 
 
 def test_duplicate_fails_or_waits(claimlock_client: Claimlock, name: str) -> None:
-    claim = claimed(claimlock_client.begin(Request(name, holder="first", on_lease_over="take_over")))
+    claim = claimed(claimlock_client, name, holder="first")
     with pytest.raises(InFlight) as refused:
         claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: 1)
     assert refused.value.holder == "first"
     assert refused.value.retry_after is not None
     assert 0 < refused.value.retry_after <= 30
-    waited: list[outcome.Done[int]] = []
     request = Request(name, wait=20, on_lease_over="take_over")
-    waiter = threading.Thread(target=lambda: waited.append(claimlock_client.idempotent(request, lambda _: 2)))
-    waiter.start()
-    time.sleep(0.3)
-    assert waiter.is_alive()
-    claim.complete(Response(0, (("content-type", b"application/json"),), b"1"))
-    waiter.join(20)
-    assert [done.value for done in waited] == [1]
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(claimlock_client.idempotent, request, lambda _: 2)
+        time.sleep(0.3)
+        assert not waiter.done()
+        claim.complete(Response(0, (("content-type", b"application/json"),), b"1"))
+        assert waiter.result().value == 1
 
 
 def test_no_effect_frees_innermost_claim(claimlock_client: Claimlock, name: str) -> None:
@@ -119,30 +106,19 @@ def test_no_effect_frees_innermost_claim(claimlock_client: Claimlock, name: str)
             claimlock_client.idempotent(inner, declined)
 
 
-def test_unstorable_result_error(claimlock_client: Claimlock, name: str) -> None:
+def test_unstorable_result_is_not_rerun(claimlock_client: Claimlock, name: str) -> None:
+    request = Request(name, operation="charge", json_body=b"{}", on_lease_over="take_over")
     with pytest.raises(TypeError, match="store_as="):
-        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: object())
-
-
-def test_async_work_on_sync_client(claimlock_client: Claimlock, name: str) -> None:
-    async def work(_: Claim) -> int:
-        return 1
-
-    with pytest.raises(TypeError, match="AsyncClaimlock"):
-        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), work)
-
-
-def test_gone_result_is_not_rerun(claimlock_client: Claimlock, name: str) -> None:
-    claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))).complete()
+        claimlock_client.idempotent(request, lambda _: object())
     with pytest.raises(ResponseGone):
-        claimlock_client.idempotent(Request(name, on_lease_over="take_over"), lambda _: pytest.fail("it was done"))
+        claimlock_client.idempotent(request, never)
 
 
 def test_lost_claim_error_has_result(claimlock_service: Service, name: str) -> None:
     with Claimlock(claimlock_service.endpoint) as client:
 
         def work(claim: Claim) -> int:
-            other = claimed(client.begin(Request(name, token=claim.token, on_lease_over="take_over")))
+            other = claimed(client, name, token=claim.token)
             other.abandon(Effect.NONE)
             return 5
 
@@ -176,28 +152,29 @@ def test_json_and_body_are_exclusive(claimlock_client: Claimlock, name: str) -> 
         claimlock_client.begin(Request(name, json=1, body=b"1", on_lease_over="take_over"))
 
 
-def test_invalid_key_names_field(claimlock_client: Claimlock) -> None:
-    with pytest.raises(Invalid) as refused:
-        claimlock_client.begin(Request("", on_lease_over="take_over"))
-    assert refused.value.reason == "INVALID_FIELD"
-    assert [violation.field for violation in refused.value.violations] == ["key"]
-    assert refused.value.nothing_happened
+def test_invalid_field_is_named(claimlock_client: Claimlock) -> None:
+    for call in (lambda: claimed(claimlock_client, ""), lambda: claimlock_client.claim(pb.ClaimRequest(key=""))):
+        with pytest.raises(Invalid) as refused:
+            call()
+        assert refused.value.reason == "INVALID_FIELD"
+        assert [violation.field for violation in refused.value.violations] == ["key"]
+        assert refused.value.nothing_happened
 
 
 def test_unsettled_block_abandons(claimlock_client: Claimlock, name: str) -> None:
-    with claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))):
+    with claimed(claimlock_client, name):
         pass
-    with pytest.raises(NoEffect), claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))) as claim:
+    with pytest.raises(NoEffect), claimed(claimlock_client, name) as claim:
         assert (claim.attempt, claim.taken_over) == (2, True)
         raise NoEffect
-    with claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))) as claim:
+    with claimed(claimlock_client, name) as claim:
         assert claim.attempt == 3
         claim.complete()
 
 
 def test_fixed_tokens(claimlock_client: Claimlock, name: str) -> None:
     with fixed_tokens("token-of-this-test-1") as given:
-        claim = claimed(claimlock_client.begin(Request(name, on_lease_over="take_over")))
+        claim = claimed(claimlock_client, name)
         assert claim.token == "token-of-this-test-1"
         lock = claimlock_client.lock(name)
         assert lock.token == given[1] == "fixed-token-0000000001"
@@ -207,24 +184,13 @@ def test_fixed_tokens(claimlock_client: Claimlock, name: str) -> None:
 
 def test_fifty_threads_share_a_client(claimlock_client: Claimlock, name: str) -> None:
     runs: list[int] = []
-    done: list[object] = []
     start = threading.Barrier(50)
 
-    def ask(number: int) -> None:
+    def ask(number: int) -> list[object]:
         start.wait()
-        for round_ in range(5):
-            request = Request(f"{name}-{round_}", wait=30, on_lease_over="take_over")
+        requests = (Request(f"{name}-{round_}", wait=30, on_lease_over="take_over") for round_ in range(5))
+        return [claimlock_client.idempotent(each, lambda _: runs.append(number) or number).value for each in requests]
 
-            def work(_: Claim) -> int:
-                runs.append(number)
-                return number
-
-            done.append(claimlock_client.idempotent(request, work).value)
-
-    threads = [threading.Thread(target=ask, args=(number,)) for number in range(50)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-    assert len(done) == 250
+    with ThreadPoolExecutor(50) as pool:
+        assert list(pool.map(ask, range(50))) == [runs] * 50
     assert len(runs) == 5

@@ -6,14 +6,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
-from claimlock import AsyncClaimlock, CallFailed, Claim, Claimlock, Request, Response, outcome
-from claimlock.http.client_adapter import complete_later
+from claimlock import AsyncClaimlock, CallFailed, Claimlock, Request, Response, outcome
 from claimlock.testing import Proxy, Service
 
-from .conftest import hurried
+from .conftest import claimed, hurried
 from .test_processes import run
 
 
@@ -22,28 +22,28 @@ class TimeIsUp(BaseException):
 
 
 @pytest.fixture
-def time_limit() -> Iterator[Callable[[], None]]:
-    """Sets the time limit to one second from now."""
+def charge_then_time_out(claimlock_proxy: Proxy) -> Iterator[Callable[[], int]]:
+    """Work that disconnects the client, and sets the time limit to one second from then."""
 
     def tell(*_: object) -> None:
         raise TimeIsUp
 
+    def charge() -> int:
+        claimlock_proxy.cut()
+        alarm.start()
+        return 1
+
     before = signal.signal(signal.SIGALRM, tell)
     # Signal this thread: delivery to another would not interrupt the wait.
     alarm = threading.Timer(1, signal.pthread_kill, (threading.get_ident(), signal.SIGALRM))
-    yield alarm.start
+    yield charge
     alarm.cancel()
     signal.signal(signal.SIGALRM, before)
 
 
-def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
-    assert isinstance(attempt, outcome.Claimed)
-    return attempt.claim
-
-
-def replayed(client: Claimlock, name: str) -> Response | None:
+def replayed(client: Claimlock, name: str, **options: Any) -> Response | None:
     """The result of a retry that waits for the previous attempt to end."""
-    attempt = client.begin(Request(name, wait=30, on_lease_over="take_over"))
+    attempt = client.begin(Request(name, wait=30, on_lease_over="take_over", **options))
     assert isinstance(attempt, outcome.Replay), "the work would be done again"
     return attempt.response
 
@@ -64,9 +64,7 @@ def test_cancel_during_complete(claimlock_proxy: Proxy, claimlock_client: Claiml
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(charging, 0.3)
             claimlock_proxy.pass_on()
-            response = await asyncio.to_thread(replayed, claimlock_client, name)
-            assert response is not None
-            assert response.body == b"1"
+            assert (await asyncio.to_thread(replayed, claimlock_client, name)).body == b"1"
 
     asyncio.run(main())
 
@@ -81,50 +79,33 @@ def test_time_limit_before_complete(claimlock_client: Claimlock, name: str) -> N
 
 
 def test_time_limit_during_complete(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, time_limit: Callable[[], None]
+    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, charge_then_time_out: Callable[[], int]
 ) -> None:
     with Claimlock(claimlock_proxy.endpoint, call_timeout=60) as client:
-
-        def charge(_: object) -> int:
-            claimlock_proxy.cut()
-            time_limit()
-            return 1
-
         with pytest.raises(TimeIsUp):
-            client.idempotent(Request(name, on_lease_over="take_over"), charge)
+            client.idempotent(Request(name, on_lease_over="take_over"), lambda _: charge_then_time_out())
         claimlock_proxy.pass_on()
-        response = replayed(claimlock_client, name)
-        assert response is not None
-        assert response.body == b"1"
+        assert replayed(claimlock_client, name).body == b"1"
 
 
 def test_celery_limit_during_complete(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, time_limit: Callable[[], None]
+    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, charge_then_time_out: Callable[[], int]
 ) -> None:
     pytest.importorskip("celery")
     from claimlock.celery import idempotent_task
 
     with Claimlock(claimlock_proxy.endpoint, call_timeout=60) as client:
-
-        @idempotent_task(key=name, scope="charges", on_lease_over="take_over", client=client)
-        def charge() -> int:
-            claimlock_proxy.cut()
-            time_limit()
-            return 1
-
+        protect = idempotent_task(key=name, scope="charges", on_lease_over="take_over", client=client)
         with pytest.raises(TimeIsUp):
-            charge()
+            protect(charge_then_time_out)()
         gc.collect()
         claimlock_proxy.pass_on()
-        attempt = claimlock_client.begin(
-            Request(name, scope="charges", json={"args": [], "kwargs": {}}, wait=30, on_lease_over="take_over")
-        )
-        assert isinstance(attempt, outcome.Replay)
+        assert replayed(claimlock_client, name, scope="charges", json={"args": [], "kwargs": {}}).body == b"1"
 
 
 def test_failed_complete_keeps_claim(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
-        with pytest.raises(CallFailed), claimed(client.begin(Request(name, on_lease_over="take_over"))) as claim:
+        with pytest.raises(CallFailed), claimed(client, name) as claim:
             claimlock_proxy.cut()
             with hurried(client):
                 claim.complete(Response(201, (), b"receipt"))
@@ -134,13 +115,13 @@ def test_failed_complete_keeps_claim(claimlock_proxy: Proxy, claimlock_client: C
 
 def test_explicit_abandon_wins(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
-        with claimed(client.begin(Request(name, on_lease_over="take_over"))) as claim:
+        with claimed(client, name) as claim:
             claimlock_proxy.cut()
             with hurried(client), pytest.raises(CallFailed):
                 claim.complete(Response(201, (), b"receipt"))
             claimlock_proxy.pass_on()
             claim.abandon()
-        assert claimed(claimlock_client.begin(Request(name, on_lease_over="take_over"))).taken_over
+        assert claimed(claimlock_client, name).taken_over
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
@@ -148,18 +129,24 @@ def test_close_stores_pending_result(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, goes_on: bool
 ) -> None:
     client = Claimlock(claimlock_proxy.endpoint)
-    claim = claimed(client.begin(Request(name, on_lease_over="take_over")))
+    claim = claimed(client, name)
     claimlock_proxy.cut()
     with hurried(client):
         with pytest.raises(CallFailed):
             claim.complete(Response(201, (), b"receipt"))
         if goes_on:
             # Retry in the background, as the middleware does.
-            complete_later(claim, Response(201, (), b"receipt"), None)
+            claim._claim.complete_later(Response(201, (), b"receipt"), None)
             time.sleep(0.8)
     threading.Timer(3, claimlock_proxy.pass_on).start()
     client.close()
     assert replayed(claimlock_client, name) == Response(201, (), b"receipt")
+
+
+def test_oversized_deferred_result(claimlock_client: Claimlock, name: str) -> None:
+    claim = claimed(claimlock_client, name)
+    claim._claim.complete_later(Response(200, (), b"x" * (2 * 1024 * 1024)), None)
+    assert replayed(claimlock_client, name) is None
 
 
 def test_exit_keeps_pending_result(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:

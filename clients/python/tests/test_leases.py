@@ -12,15 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from claimlock import Claim, Claimlock, Effect, LossReason, Request, outcome
+from claimlock import Claimlock, Effect, LossReason, Request
 from claimlock.testing import Proxy, Service, start_claimlock
 
-from .conftest import eventually
-
-
-def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
-    assert isinstance(attempt, outcome.Claimed)
-    return attempt.claim
+from .conftest import claimed, eventually
 
 
 @pytest.fixture
@@ -46,11 +41,11 @@ def on_the_stream(service: Service, leases: int = 1) -> None:
 
 def test_takeover_loses_claim(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
-        claim = claimed(client.begin(Request(name, lease=1.5, on_lease_over="take_over")))
+        claim = claimed(client, name, lease=1.5)
         proxy.cut()
         assert claim.lost.wait(2.5)
         assert claim.lost.reason is LossReason.NOT_RENEWED
-        other = claimed(claimlock_client.begin(Request(name, wait=20, on_lease_over="take_over")))
+        other = claimed(claimlock_client, name, wait=20)
         proxy.pass_on()
         eventually(lambda: claim.lost.reason is LossReason.TAKEN_OVER)
         other.abandon(Effect.NONE)
@@ -58,7 +53,7 @@ def test_takeover_loses_claim(claimlock_service: Service, claimlock_client: Clai
 
 def test_expired_claim_resumes(claimlock_proxy: Proxy, name: str) -> None:
     client = Claimlock(claimlock_proxy.endpoint, call_timeout=20)
-    claim = claimed(client.begin(Request(name, lease=1.5, on_lease_over="take_over")))
+    claim = claimed(client, name, lease=1.5)
     claimlock_proxy.cut()
     assert claim.lost.wait(2.5)
     claimlock_proxy.pass_on()

@@ -6,7 +6,6 @@ from . import django_setup  # noqa: F401
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
@@ -19,11 +18,11 @@ from claimlock import CallFailed, Claimlock, LeaseLost, LockHeld, LockRequest, U
 from claimlock.celery import locked_task
 from claimlock.testing import Proxy, Service, start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
-from claimlock.v1 import coordination_pb2_grpc
 
 from .conftest import eventually, hurried
 from .operator_ import force_release, is_held
 from .test_leases import on_the_stream
+from .test_unusual_servers import serving
 
 type Acquire = Callable[[Claimlock, str], Any]
 
@@ -61,18 +60,13 @@ def test_dropped_lock_expires(claimlock_client: Claimlock, name: str, acquire: A
 def test_lock_delay(name: str, acquire: Acquire, own: int | None, default: int | None) -> None:
     sent = {}
 
-    class Refusing(coordination_pb2_grpc.CoordinationServiceServicer):
-        def AcquireLock(self, request: pb.AcquireLockRequest, context: Any) -> None:
-            sent.update({field.name: getattr(value, "seconds", None) for field, value in request.ListFields()})
-            context.abort(grpc.StatusCode.PERMISSION_DENIED, "recorded")
+    def refuse(request: pb.AcquireLockRequest, context: Any) -> None:
+        sent.update({field.name: getattr(value, "seconds", None) for field, value in request.ListFields()})
+        context.abort(grpc.StatusCode.PERMISSION_DENIED, "recorded")
 
-    server = grpc.server(ThreadPoolExecutor(1))
-    coordination_pb2_grpc.add_CoordinationServiceServicer_to_server(Refusing(), server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    with Claimlock(f"http://127.0.0.1:{port}") as client, pytest.raises(CallFailed, match="recorded"):
-        acquire(client, name)
-    server.stop(0)
+    with serving(AcquireLock=refuse) as endpoint, Claimlock(endpoint) as client:
+        with pytest.raises(CallFailed, match="recorded"):
+            acquire(client, name)
     assert (sent.get("lock_delay"), sent.get("default_lock_delay")) == (own, default)
 
 

@@ -5,6 +5,7 @@ import gc
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -88,6 +89,8 @@ def test_close_keeps_lock_and_reconnects(claimlock_service: Service, claimlock_c
 def test_loss_raises_at_block_exit(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(LeaseLost) as lost, claimlock_client.lock(name) as lock:
         lock.raise_if_lost()
+        assert not lock.lost.wait(0.05)
+        assert lock.lost.reason is None
         force_release(claimlock_service, name)
         # After a second the lease is on the stream, which reports the loss.
         assert lock.lost.wait(3)
@@ -160,61 +163,13 @@ def test_cancel_on_loss_disabled(claimlock_service: Service, async_claimlock_cli
     assert asyncio.run(main()) == ["went on"]
 
 
-def test_external_cancel_is_not_a_loss(
-    async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str
-) -> None:
-    async def main() -> None:
-        entered = asyncio.Event()
-
-        async def work() -> None:
-            async with async_claimlock_client.lock(name):
-                entered.set()
-                await asyncio.sleep(30)
-
-        task = asyncio.ensure_future(work())
-        await entered.wait()
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    asyncio.run(main())
-    claimlock_client.lock(name, wait=20).release()
-
-
-def test_async_client_parity(async_claimlock_client: AsyncClaimlock, name: str) -> None:
-    async def main() -> None:
-        client = async_claimlock_client
-        inside = 0
-
-        async def work() -> None:
-            nonlocal inside
-            async with client.lock(name, wait=30):
-                inside += 1
-                assert inside == 1
-                await asyncio.sleep(0.01)
-                inside -= 1
-
-        await asyncio.gather(*(work() for _ in range(20)))
-        lock = await client.lock(name)
-        assert await client.try_lock(name) is None
-        with pytest.raises(LockHeld):
-            await client.acquire(LockRequest(name), wait=0.1)
-        assert await lock.release() == 0
-
-    asyncio.run(main())
-
-
 def test_client_shared_across_loops(async_claimlock_client: AsyncClaimlock, name: str) -> None:
     async def work() -> int:
         async with async_claimlock_client.lock(name, wait=20) as lock:
             return lock.fencing_token
 
-    tokens: list[int] = []
-    threads = [threading.Thread(target=lambda: tokens.append(asyncio.run(work()))) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(30)
+    with ThreadPoolExecutor(4) as pool:
+        tokens = list(pool.map(asyncio.run, [work() for _ in range(4)]))
     tokens.append(asyncio.run(work()))
     assert len(set(tokens)) == 5
 
@@ -231,24 +186,10 @@ def test_renewal_with_blocked_loop(
     asyncio.run(main())
 
 
-def test_loss_wait_times_out(claimlock_client: Claimlock, name: str) -> None:
-    with claimlock_client.lock(name) as lock:
-        assert not lock.lost.wait(0.05)
-        assert lock.lost.reason is None
-
-
 def test_waiters_do_not_leak(claimlock_client: Claimlock, name: str) -> None:
-    with claimlock_client.lock(name):
-
-        def give_up() -> None:
-            with pytest.raises(LockHeld):
-                claimlock_client.lock(name, wait=0.5)
-
-        threads = [threading.Thread(target=give_up) for _ in range(20)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(20)
+    with claimlock_client.lock(name), ThreadPoolExecutor(20) as pool:
+        waiters = [pool.submit(claimlock_client.lock, name, wait=0.5) for _ in range(20)]
+        assert {type(waiter.exception()) for waiter in waiters} == {LockHeld}
     claimlock_client.lock(name, wait=0).release()
     core = claimlock_client._core.connection()
     eventually(lambda: not core.held and not core._background)

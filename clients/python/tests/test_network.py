@@ -1,6 +1,5 @@
 """Network and server failures."""
 
-import asyncio
 import threading
 import time
 
@@ -8,15 +7,9 @@ import pytest
 
 from claimlock import Claimlock, ClaimlockError, Invalid, Request, Response, Unavailable
 from claimlock.testing import Proxy, Service, start_claimlock
-from claimlock.v1 import coordination_pb2 as pb
 
 from .conftest import eventually
 from .operator_ import waiters
-
-
-@pytest.fixture
-def client(claimlock_proxy: Proxy) -> Claimlock:
-    return Claimlock(claimlock_proxy.endpoint, call_timeout=20)
 
 
 def test_unreachable_server_error(claimlock_proxy: Proxy, name: str) -> None:
@@ -63,16 +56,10 @@ def test_max_age_keeps_queue_order(name: str) -> None:
         assert got == [0, 1, 2, 3]
 
 
-def test_oversized_message_fails_locally(client: Claimlock, name: str) -> None:
+def test_oversized_message_fails_locally(claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(Invalid, match="reference") as refused:
-        client.begin(Request(name, body=b"x" * (81 * 1024 * 1024), on_lease_over="take_over"))
+        claimlock_client.begin(Request(name, body=b"x" * (81 * 1024 * 1024), on_lease_over="take_over"))
     assert refused.value.reason == "TOO_LARGE"
-
-
-def test_invalid_field_is_named(claimlock_client: Claimlock) -> None:
-    with pytest.raises(Invalid) as refused:
-        claimlock_client.claim(pb.ClaimRequest(key=""))
-    assert [each.field for each in refused.value.violations] == ["key"]
 
 
 def test_large_response_round_trip() -> None:
@@ -131,16 +118,3 @@ def test_max_age_is_transparent(name: str) -> None:
                 pass
         assert not held.lost.is_set()
         held.release()
-
-
-def test_dead_server_blocks_no_task(client: Claimlock, claimlock_proxy: Proxy, name: str) -> None:
-    claimlock_proxy.cut()
-
-    async def main() -> None:
-        calling = asyncio.ensure_future(client.as_async().claim(pb.ClaimRequest(key=name), timeout=30))
-        for _ in range(30):
-            await asyncio.sleep(0.01)
-        assert not calling.done(), "it was waited for"
-        calling.cancel()
-
-    asyncio.run(main())

@@ -34,7 +34,7 @@ from claimlock.resumable import AsyncSteps
 from claimlock.testing import rehearse
 
 from .shared.harness import until
-from .test_step_drivers import INSERT, RESULT, anyio_backend, app, db, entered, with_django  # noqa: F401
+from .test_step_drivers import INSERT, RESULT, app, entered, with_django  # noqa: F401
 from .test_step_faults import POOLS, opened
 from .test_step_recipes import BLOCKS
 

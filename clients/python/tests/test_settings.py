@@ -10,7 +10,7 @@ import pytest
 from claimlock import AsyncClaimlock, BadSettings, CallFailed, Claimlock, Settings
 from claimlock.testing import Proxy
 
-from .test_unusual_servers import CLAIM, MISMATCH, serving
+from .test_unusual_servers import CLAIM, recording
 
 
 def test_arguments_override_env(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,10 +36,9 @@ def test_credential_file_overrides_env(monkeypatch: pytest.MonkeyPatch, tmp_path
     monkeypatch.setenv("CLAIMLOCK_CREDENTIAL", "of the environment")
     path = tmp_path / "credential"
     path.write_bytes("\ufeffof the file\r\n\r\n".encode())
-    sent: dict[str, str] = {}
-    with serving(Claim=lambda _, context: sent.update(context.invocation_metadata()) or MISMATCH) as endpoint:
+    with recording() as (endpoint, sent):
         Claimlock(endpoint, credential_file=str(path)).claim(CLAIM)
-    assert sent["authorization"] == "Bearer of the file"
+    assert sent[0]["authorization"] == "Bearer of the file"
 
 
 @pytest.mark.parametrize("setting", ["credential_file", "ca_file"])

@@ -42,13 +42,6 @@ class Order(orm.declarative_base()):
     key = sqlalchemy.Column(sqlalchemy.Text)
 
 
-@pytest.fixture
-def db(postgres):
-    with psycopg.connect(postgres, autocommit=True) as connection:
-        connection.execute("CREATE TABLE IF NOT EXISTS orders (id serial, key text)")
-        yield connection
-
-
 @asynccontextmanager
 async def entered(manager):
     """Lets one test body use blocking and asynchronous context managers."""
@@ -132,11 +125,6 @@ DRIVERS = {
     "asyncpg-pool": partial(with_asyncpg, lambda db: db),
     "asyncpg-connection": with_asyncpg_connection,
 }
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
 
 
 @pytest.fixture(params=DRIVERS)

@@ -43,17 +43,6 @@ POOLS = BLOCKING_POOLS + ASYNC_POOLS
 ASYNC_CONNECTIONS = ["async psycopg", "async asyncpg"]
 
 
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
-
-
-@pytest.fixture
-def db(postgres):
-    with psycopg.connect(postgres, autocommit=True) as connection:
-        yield connection
-
-
 @asynccontextmanager
 async def opened(kind, url, limit=30, check=False):
     """A database for call_once. A pool has one connection, a way to hold it, and an error for its time limit."""

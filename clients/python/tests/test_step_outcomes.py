@@ -32,12 +32,6 @@ from claimlock.fastapi import Claimed, idempotent_route
 HEADERS = {"Idempotency-Key": "k"}
 
 
-@pytest.fixture
-def db(postgres):
-    with psycopg.connect(postgres, autocommit=True) as connection:
-        yield connection
-
-
 @pytest.fixture(params=["caught", "raised", "replaced", "resumable"])
 def charge(request, db):
     """Work whose call times out, and is then recovered."""

@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("psycopg")
 
-from .test_step_drivers import INSERT, Order, anyio_backend, app, db  # noqa: F401
+from .test_step_drivers import INSERT, Order, app  # noqa: F401
 
 # isort: split
 import django.db.transaction

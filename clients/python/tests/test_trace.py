@@ -5,7 +5,7 @@ import concurrent.futures
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -18,42 +18,21 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from claimlock import Claimlock, Invalid, LeaseLost, LockHeld, Request
 from claimlock.testing import start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
-from claimlock.v1 import coordination_pb2_grpc
 
 from .conftest import eventually
 from .operator_ import force_release
 from .test_processes import run
+from .test_unusual_servers import recording
 
 GIVEN = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 tracer = TracerProvider().get_tracer("test")
 
 
-class Listening(coordination_pb2_grpc.CoordinationServiceServicer):
-    def __init__(self) -> None:
-        self.heard: list[dict[str, str]] = []
-
-    def Claim(self, request: pb.ClaimRequest, context: grpc.ServicerContext) -> pb.ClaimResponse:
-        self.heard.append({str(key): str(value) for key, value in context.invocation_metadata()})
-        return pb.ClaimResponse(mismatch=pb.Mismatch())
-
-
-@pytest.fixture
-def listening() -> Iterator[tuple[Listening, str]]:
-    server = grpc.server(concurrent.futures.ThreadPoolExecutor(2))
-    service = Listening()
-    coordination_pb2_grpc.add_CoordinationServiceServicer_to_server(service, server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    yield service, f"http://127.0.0.1:{port}"
-    server.stop(0)
-
-
 @pytest.mark.parametrize("given", [GIVEN, None])
-def test_traceparent_without_span(listening: tuple[Listening, str], given: str | None) -> None:
-    service, endpoint = listening
-    with Claimlock(endpoint, traceparent=given, credential="secret") as client:
+def test_traceparent_without_span(given: str | None) -> None:
+    with recording() as (endpoint, sent), Claimlock(endpoint, traceparent=given, credential="secret") as client:
         client.claim(pb.ClaimRequest(key="k"))
-    assert (service.heard[0].get("traceparent"), service.heard[0]["authorization"]) == (given, "Bearer secret")
+    assert (sent[0].get("traceparent"), sent[0]["authorization"]) == (given, "Bearer secret")
 
 
 @pytest.fixture
@@ -71,10 +50,9 @@ def recorded(provider: TracerProvider) -> Callable[[str], list[Any]]:
     return lambda prefix: [span for span in exporter.get_finished_spans() if span.name.startswith(prefix)]
 
 
-def test_caller_span_propagates(listening: tuple[Listening, str]) -> None:
+def test_caller_span_propagates() -> None:
     """The span is that of the calling thread or task, although another thread sends the call."""
-    service, endpoint = listening
-    with Claimlock(endpoint, traceparent=GIVEN) as client:
+    with recording() as (endpoint, sent), Claimlock(endpoint, traceparent=GIVEN) as client:
         with tracer.start_as_current_span("outer") as outer:
             client.claim(pb.ClaimRequest(key="k"))
 
@@ -88,7 +66,7 @@ def test_caller_span_propagates(listening: tuple[Listening, str]) -> None:
 
         spans = [outer.get_span_context().span_id, *asyncio.run(main())]
         client.claim(pb.ClaimRequest(key="k"))
-    heard = [metadata["traceparent"] for metadata in service.heard]
+    heard = [metadata["traceparent"] for metadata in sent]
     assert heard[0].startswith(f"00-{outer.get_span_context().trace_id:032x}-{spans[0]:016x}-")
     assert {one.split("-")[2] for one in heard[:3]} == {f"{span:016x}" for span in spans}
     assert heard[3] == GIVEN

@@ -40,6 +40,14 @@ def serving(**handlers: Handler) -> Iterator[str]:
         server.stop(0)
 
 
+@contextlib.contextmanager
+def recording() -> Iterator[tuple[str, list[dict[str, str]]]]:
+    """Runs a stub server, and yields its endpoint and the metadata of each Claim."""
+    sent: list[dict[str, str]] = []
+    with serving(Claim=lambda _, context: sent.append(dict(context.invocation_metadata())) or MISMATCH) as endpoint:
+        yield endpoint, sent
+
+
 def failing(code: str, reason: str = "", domain: str = "claimlock") -> Handler:
     """With a reason, it also asks for a delay of a minute, so that the call is not retried."""
 

@@ -45,6 +45,8 @@ from claimlock._values import results
 from claimlock._values.fingerprint import with_digest
 from claimlock.celery import idempotent_task, locked_task
 
+from .conftest import never
+
 Protect = Callable[..., Callable[[Any], Any]]
 
 
@@ -71,10 +73,6 @@ class Money:
 class Order(pydantic.BaseModel):
     total: Decimal = pydantic.Field(exclude=True)
     link: pydantic.HttpUrl = pydantic.HttpUrl("https://example.com")
-
-
-def never(*_: object) -> Any:
-    pytest.fail("the work must not run")
 
 
 @pytest.fixture
@@ -377,7 +375,7 @@ def test_deferred_work_frees_key(
     if function is not coroutine:
         calls.append(lambda: asyncio.run(client.as_async().idempotent(request, work)))
     for call in calls:
-        with pytest.raises(TypeError, match=r"is asynchronous|is a generator"):
+        with pytest.raises(TypeError, match=r"is asynchronous.*AsyncClaimlock|is a generator"):
             call()
     assert client.idempotent(request, lambda claim: claim.taken_over).value is False
     client.lock(name, wait=0).release()
