@@ -61,16 +61,42 @@ class BaseClient:
         return f"{type(self).__name__}({self.settings.endpoint!r}, tenant={self.settings.tenant!r})"
 
 
-class BaseClaim:
+class BaseAttempt:
+    """What a claim shares with the handle of an HTTP request."""
+
+    _claim: ClaimCore
+
+    @property
+    def key(self) -> str:
+        """The idempotency key. One from an HTTP header has no quotes."""
+        return self._claim.key
+
+    @property
+    def fencing_token(self) -> int:
+        """Increases with every attempt. Pass it to the systems you modify, which should reject lower tokens."""
+        return self._claim.fencing_token
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1."""
+        return self._claim.attempt
+
+    @property
+    def taken_over(self) -> bool:
+        """Whether an earlier attempt may have had an effect. If so, check before repeating the work."""
+        return self._claim.taken_over
+
+    @property
+    def checkpoint(self) -> bytes:
+        """The checkpoint saved by an earlier attempt, or empty."""
+        return self._claim.checkpoint
+
+
+class BaseClaim(BaseAttempt):
     def __init__(self, core: Core, ref: HandleRef[ClaimCore]) -> None:
         self._core = core
         self._ref = ref.mark_delivered()
         self._claim = ref.held
-
-    @property
-    def key(self) -> str:
-        """The idempotency key."""
-        return self._claim.key
 
     @property
     def token(self) -> str:
@@ -78,29 +104,9 @@ class BaseClaim:
         return self._claim.token
 
     @property
-    def fencing_token(self) -> int:
-        """Increases with every grant of the key. Pass it to the systems that the work modifies."""
-        return self._claim.fencing_token
-
-    @property
-    def attempt(self) -> int:
-        """1 for the first grant of the key."""
-        return self._claim.attempt
-
-    @property
-    def taken_over(self) -> bool:
-        """Whether an earlier holder may have had an effect."""
-        return self._claim.taken_over
-
-    @property
     def already_held(self) -> bool:
         """Whether this token already held the claim, because the call was retried or the token is shared."""
         return self._claim.already_held
-
-    @property
-    def checkpoint(self) -> bytes:
-        """The checkpoint saved by an earlier attempt, or empty."""
-        return self._claim.checkpoint
 
     def raise_if_lost(self) -> None:
         """Raises :class:`LeaseLost` if the claim is considered lost."""

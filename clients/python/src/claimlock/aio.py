@@ -41,8 +41,6 @@ class AsyncClaimlock(BaseClient):
 
     def as_sync(self) -> Claimlock:
         """Returns a synchronous client that shares this connection."""
-        from .client import Claimlock
-
         return Claimlock._of(self._core)
 
     async def begin(self, request: Request) -> outcome.Attempt[AsyncClaim]:

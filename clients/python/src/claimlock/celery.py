@@ -47,7 +47,6 @@ from .errors import (
     UsageError,
 )
 from .functions import default_client
-from .http.client_adapter import complete_later
 from .http.scope import normalize_scope
 from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, Mode, Request, Response
 
@@ -451,7 +450,7 @@ def _store(claim: Claim, record: Response | None, response_retention: Duration |
         raise
     except ClaimlockError as error:
         _log.warning("the result of an idempotent task is not stored yet: %s", error)
-        complete_later(claim, record, response_retention)
+        claim._claim.complete_later(record, response_retention)
 
 
 @worker_process_shutdown.connect

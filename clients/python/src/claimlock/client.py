@@ -45,8 +45,6 @@ class Claimlock(BaseClient):
 
     def as_async(self) -> AsyncClaimlock:
         """Returns an asynchronous client that shares this connection."""
-        from .aio import AsyncClaimlock
-
         return AsyncClaimlock._of(self._core)
 
     def begin(self, request: Request) -> outcome.Attempt[Claim]:

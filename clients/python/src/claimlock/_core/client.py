@@ -50,7 +50,7 @@ class Core:
         limit = None if timeout is None else seconds(timeout)
         if connection := self._connections.pop(runtime.started(), None):
             waiting.run(connection.close(limit))
-            connection.flush_telemetry()
+            runtime.flush_telemetry()
 
     async def close_async(self, timeout: Duration | None) -> None:
         limit = None if timeout is None else seconds(timeout)

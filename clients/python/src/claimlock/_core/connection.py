@@ -55,9 +55,6 @@ class Connection:
         if self._closing is not None:
             waiting.run(self._closing)
 
-    def flush_telemetry(self) -> None:
-        runtime.flush_telemetry()
-
     def close(self, timeout: float | None) -> Work[None]:
         """Stops all renewals at once. The coroutine waits up to ``timeout`` seconds, then ends the remaining calls."""
         self.is_closed = True

@@ -1,8 +1,8 @@
 """Gives the middleware one interface to the synchronous and asynchronous clients."""
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import Protocol
 
 from .._core import waiting
 from .._core.client import Core, sheds_at_once
@@ -16,29 +16,42 @@ from ..request import Duration, Effect, Request, Response
 _log = logging.getLogger("claimlock.http")
 
 
-class ClientAdapter[C: Claim | AsyncClaim](Protocol):
+class ClientAdapter[C: Claim | AsyncClaim](ABC):
     """The client calls that the middleware uses. The blocking adapter never suspends, so ``run`` can drive it."""
 
+    @abstractmethod
     def core(self) -> Core | None:
         """The client's core."""
 
+    @abstractmethod
     async def wait[T](self, work: waiting.Work[T]) -> T:
         """Runs one of the core's coroutines."""
 
+    @abstractmethod
+    async def _begin(self, request: Request) -> Attempt[C]: ...
+
     async def begin(self, request: Request) -> Attempt[C]:
         """Requests a claim."""
+        with sheds_at_once.set(True):
+            return await self._begin(request)
 
     async def complete(self, claim: C, response: Response | None, response_retention: Duration | None) -> Loss | None:
         """Completes the claim. Returns the loss if it is no longer held."""
-
-    def complete_later(self, claim: C, response: Response | None, response_retention: Duration | None) -> None:
-        """Retries completion in the background while renewing the claim."""
+        try:
+            await self.wait(claim._claim.complete(response, None, response_retention))
+        except LeaseLost as lost:
+            return lost.loss
+        return None
 
     async def abandon(self, claim: C, effect: Effect, reason: str) -> None:
         """Abandons the claim."""
+        try:
+            await self.wait(claim._claim.abandon(effect, reason))
+        except LeaseLost as lost:
+            _log.info("abandoned a claim that was lost: %s", lost)
 
 
-class AsyncAdapter:
+class AsyncAdapter(ClientAdapter[AsyncClaim]):
     """Awaits the asynchronous client."""
 
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
@@ -50,33 +63,11 @@ class AsyncAdapter:
     async def wait[T](self, work: waiting.Work[T]) -> T:
         return await waiting.wait(work)
 
-    async def begin(self, request: Request) -> Attempt[AsyncClaim]:
-        token = sheds_at_once.set(True)
-        try:
-            return await (self._client or default_async_client()).begin(request)
-        finally:
-            sheds_at_once.reset(token)
-
-    async def complete(
-        self, claim: AsyncClaim, response: Response | None, response_retention: Duration | None
-    ) -> Loss | None:
-        try:
-            await claim.complete(response, response_retention=response_retention)
-        except LeaseLost as lost:
-            return lost.loss
-        return None
-
-    def complete_later(self, claim: AsyncClaim, response: Response | None, response_retention: Duration | None) -> None:
-        complete_later(claim, response, response_retention)
-
-    async def abandon(self, claim: AsyncClaim, effect: Effect, reason: str) -> None:
-        try:
-            await claim.abandon(effect, reason=reason)
-        except LeaseLost as lost:
-            _log.info("abandoned a claim that was lost: %s", lost)
+    async def _begin(self, request: Request) -> Attempt[AsyncClaim]:
+        return await (self._client or default_async_client()).begin(request)
 
 
-class BlockingAdapter:
+class BlockingAdapter(ClientAdapter[Claim]):
     """Calls the synchronous client."""
 
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
@@ -88,35 +79,8 @@ class BlockingAdapter:
     async def wait[T](self, work: waiting.Work[T]) -> T:
         return waiting.run(work)
 
-    async def begin(self, request: Request) -> Attempt[Claim]:
-        token = sheds_at_once.set(True)
-        try:
-            return (self._client or default_client()).begin(request)
-        finally:
-            sheds_at_once.reset(token)
-
-    async def complete(
-        self, claim: Claim, response: Response | None, response_retention: Duration | None
-    ) -> Loss | None:
-        try:
-            claim.complete(response, response_retention=response_retention)
-        except LeaseLost as lost:
-            return lost.loss
-        return None
-
-    def complete_later(self, claim: Claim, response: Response | None, response_retention: Duration | None) -> None:
-        complete_later(claim, response, response_retention)
-
-    async def abandon(self, claim: Claim, effect: Effect, reason: str) -> None:
-        try:
-            claim.abandon(effect, reason=reason)
-        except LeaseLost as lost:
-            _log.info("abandoned a claim that was lost: %s", lost)
-
-
-def complete_later(claim: Claim | AsyncClaim, response: Response | None, response_retention: Duration | None) -> None:
-    """Retries completion in the background."""
-    claim._claim.complete_later(response, response_retention)
+    async def _begin(self, request: Request) -> Attempt[Claim]:
+        return (self._client or default_client()).begin(request)
 
 
 def run[T](work: Awaitable[T]) -> T:

@@ -512,7 +512,7 @@ class Execution[R, C: Claim | AsyncClaim]:
         self, claim: C, response: Response, record: Response | None, error: ClaimlockError
     ) -> Response:
         await self._guard.store_error(self.subject, Problem.NOT_STORED, error)
-        self._adapter.complete_later(claim, record, self._response_retention)
+        claim._claim.complete_later(record, self._response_retention)
         if self.fail_open:
             return response
         detail = "The request was processed, but its result is not stored yet. Retry with the same key."

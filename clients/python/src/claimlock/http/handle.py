@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from .._base import BaseAttempt
 from ..aio import AsyncClaim
 from ..client import Claim
 from ..request import Duration
@@ -11,35 +12,11 @@ from ..steps import NotFound
 from .guard import Execution
 
 
-class _BaseHandle:
+class _BaseHandle(BaseAttempt):
     def __init__(self, execution: Execution[Any, Any]) -> None:
         self._execution = execution
-        self._claim: Claim | AsyncClaim = execution.claim
-
-    @property
-    def key(self) -> str:
-        """The idempotency key, without quotes."""
-        return self._claim.key
-
-    @property
-    def attempt(self) -> int:
-        """The attempt number, starting at 1."""
-        return self._claim.attempt
-
-    @property
-    def taken_over(self) -> bool:
-        """Whether an earlier attempt may have had an effect. If so, check before repeating the work."""
-        return self._claim.taken_over
-
-    @property
-    def fencing_token(self) -> int:
-        """Increases with every attempt. Pass it to the systems you modify, which should reject lower tokens."""
-        return self._claim.fencing_token
-
-    @property
-    def checkpoint(self) -> bytes:
-        """The checkpoint saved by an earlier attempt, or empty."""
-        return self._claim.checkpoint
+        self._given: Claim | AsyncClaim = execution.claim
+        self._claim = self._given._claim
 
     def downstream_key(self, name: str) -> str:
         """Derives a key that is the same on every attempt, for a downstream service such as a payment provider.
@@ -64,7 +41,7 @@ class _BaseHandle:
 
     def _use(self) -> Claim | AsyncClaim:
         self._execution.claim_used = True
-        return self._claim
+        return self._given
 
 
 class Handle(_BaseHandle):
@@ -113,7 +90,7 @@ class Handle(_BaseHandle):
         return AsyncHandle(self._execution)
 
     def _typed_claim(self) -> Claim:
-        claim = self._claim
+        claim = self._given
         return claim if isinstance(claim, Claim) else Claim(claim._core, claim._ref)
 
 
@@ -165,5 +142,5 @@ class AsyncHandle(_BaseHandle):
         return Handle(self._execution)
 
     def _typed_claim(self) -> AsyncClaim:
-        claim = self._claim
+        claim = self._given
         return claim if isinstance(claim, AsyncClaim) else AsyncClaim(claim._core, claim._ref)
