@@ -5,6 +5,7 @@ import concurrent.futures
 import contextlib
 import logging
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +17,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from claimlock import Claimlock, Invalid, LeaseLost, LockHeld, Request
+from claimlock._core import runtime
 from claimlock.testing import start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 
@@ -202,6 +204,7 @@ def test_completion_is_a_loss_only_if_by_another(claimlock_client, claimlock_pro
         ("force, wait", {}, ["forced"]),
         ("force, release", {}, ["forced"]),
         ("disconnect, wait, release", {"lease": 1}, ["unconfirmed"]),
+        ("stall the worker, disconnect, wait, release", {"lease": 1}, ["unconfirmed"]),
         ("wait", {"lease": 1, "renew": False}, []),
         ("enter, wait, release", {"lease": 1, "renew": False}, ["unconfirmed"]),
     ],
@@ -211,6 +214,7 @@ def test_loss_span(claimlock_service, claimlock_proxy, name, recorded, end, opti
     with tracer.start_as_current_span("holder") as holder:
         lock = client.lock(name, **options)
     actions = {
+        "stall the worker": lambda: runtime.current().worker.call_soon(lambda: time.sleep(3)),
         "enter": lock.__enter__,
         "force": lambda: force_release(claimlock_service, name),
         "disconnect": claimlock_proxy.cut,

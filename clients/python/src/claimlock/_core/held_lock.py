@@ -128,6 +128,9 @@ class LockCore(Held):
             self._record_in(self._take_span(), loss)
             self._stop_renewing()
             raise lease_lost(self.what, loss)
+        if loss is not None:
+            # The holder can see a loss before the worker does, and the release may still succeed.
+            self._record_loss(loss)
         free_in = await self._end_with(partial(self._grant.release, unless_lost))
         self._is_released |= loss is None
         return cast(float, free_in)
