@@ -178,19 +178,24 @@ function safeTraceparent(traceparent: () => string | undefined): string | undefi
 function endpointList(text: string): URL[] {
   // Untyped callers may pass a URL object.
   const items = String(text).trim().replace(/,$/, "").split(",");
-  const urls = items.map((item) => endpoint(item.trim()));
+  const urls = items.map((item) => endpoint(item.trim(), text));
   if (urls.some(({ protocol }) => protocol !== urls[0]?.protocol)) {
-    throw settingsError(`endpoints must all use the same scheme, got ${JSON.stringify(text)}`);
+    throw settingsError(`endpoints must all use the same scheme, got ${redacted(text, text)}`);
   }
   return urls;
 }
 
-function endpoint(text: string): URL {
+/** Quotes part of an endpoint list. A password may contain a comma, so all of the list up to its last "@" is hidden. */
+function redacted(part: string, list: string): string {
+  return JSON.stringify(/@/.test(list) ? String(list).replace(/^.*@/s, "***@") : part);
+}
+
+function endpoint(text: string, list: string): URL {
   const url = URL.canParse(text) ? new URL(text) : undefined;
   const isBare = url !== undefined && url.pathname === "/" && url.search === "" && url.hash === "";
   if (url === undefined || !isBare || url.hostname === "" || !["http:", "https:"].includes(url.protocol)) {
     throw settingsError(
-      `invalid endpoint ${JSON.stringify(text)}; expected a URL such as http://127.0.0.1:7420 or https://host:port`,
+      `invalid endpoint ${redacted(text, list)}; expected a URL such as http://127.0.0.1:7420 or https://host:port`,
     );
   }
   return url;

@@ -3,9 +3,11 @@ import { spawn } from "node:child_process";
 import dns from "node:dns";
 import { once } from "node:events";
 import * as http2 from "node:http2";
-import { type AddressInfo, connect, type Server } from "node:net";
+import { type AddressInfo, connect, createServer, type Server } from "node:net";
 import { describe, it, type TestContext } from "node:test";
+import { Code, ConnectError, type ConnectRouter } from "@connectrpc/connect";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
+import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { Claimlock, ClaimlockError, proto } from "../src/index.js";
 import { resolveSettings } from "../src/settings.js";
 import { Connection } from "../src/transport/connection.js";
@@ -30,7 +32,7 @@ function respond(stream: http2.ServerHttp2Stream): void {
 function mockDns(context: TestContext, addresses: string[]): void {
   const { lookup } = dns;
   context.mock.method(dns, "lookup", (host: string, options: object, done: (...result: unknown[]) => void) => {
-    if (host === "claimlock.test") {
+    if (host === "claimlock.test" && addresses.length > 0) {
       done(
         null,
         addresses.reverse().map((address) => ({ address, family: 4 })),
@@ -76,6 +78,36 @@ describe("connections", () => {
     addresses.splice(0, 2, "127.0.0.3");
     await client.releaseLock({});
     assert.equal(used.at(-1), "127.0.0.3");
+    // The lookup fails, so the last addresses are used.
+    addresses.pop();
+    await client.releaseLock({});
+  });
+
+  it("leave a proxy that reports an outage, and ignore its ErrorInfo", async (context) => {
+    const details = [{ desc: ErrorInfoSchema, value: { reason: "RESPONSE_LOST", domain: "proxy.example" } }];
+    const releaseLock = () => Promise.reject(new ConnectError("", Code.Unavailable, undefined, details));
+    const routes = (router: ConnectRouter) => router.service(proto.CoordinationService, { releaseLock });
+    const healthy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => respond(stream.resume()));
+    const port = await listen(context, healthy, "127.0.0.1");
+    for (const proxy of [
+      http2.createServer((_, response) => response.writeHead(503).end()),
+      http2.createServer(connectNodeAdapter({ routes })),
+    ]) {
+      const endpoint = `http://127.0.0.1:${await listen(context, proxy, "127.0.0.1")},http://127.0.0.1:${port}`;
+      const startAtFirst = context.mock.method(Math, "random", () => 0);
+      await using client = new Claimlock({ endpoint });
+      startAtFirst.mock.restore();
+      await client.releaseLock({});
+    }
+  });
+
+  it("limit reconnects", async (context) => {
+    let count = 0;
+    const server = createServer((socket) => socket.destroy()).on("connection", () => count++);
+    await using client = new Claimlock({ endpoint: `http://127.0.0.1:${await listen(context, server, "127.0.0.1")}` });
+    const started = performance.now();
+    await Promise.all(Array.from({ length: 100 }, () => errorOf(client.releaseLock({}, { timeout: 2000 }))));
+    assert(count <= 11 + (performance.now() - started) / 100, `${count} connections`);
   });
 
   it("bypass a stalled DNS lookup", async (context) => {

@@ -159,6 +159,8 @@ describe("settings", () => {
       ["http://a:1,https://b:2", /same scheme/],
       ["http://a:1,b:2", /invalid endpoint "b:2"/],
       ["http://a:1,,http://b:2", /invalid endpoint ""/],
+      ["http://user:se,cr@et@a:1", /invalid endpoint "\*{3}@a:1"/],
+      ["http://user:secret@a:1,https://b:2", /same scheme, got "\*{3}@a:1,/],
       [" , ", /invalid endpoint ""/],
     ] as const) {
       assert.throws(() => parse(endpoint), invalid(message));

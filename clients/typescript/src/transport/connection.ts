@@ -2,13 +2,20 @@ import dns from "node:dns";
 import { promisify } from "node:util";
 import type { DescMethod } from "@bufbuild/protobuf";
 import type { ResolvedSettings } from "../settings.js";
-import { withTimeout } from "../util/time.js";
+import { now, sleep, withTimeout } from "../util/time.js";
 import { NotConnected } from "./failure.js";
 import { CONNECT_TIMEOUT, hostOf, Session } from "./session.js";
 import { detached } from "./trace.js";
 
 /** A connection attempt that is still pending after this long races with one to the next address. */
 const HEAD_START = 250;
+/** How long a DNS lookup may take if the addresses of an earlier one can be used instead. */
+const LOOKUP_PATIENCE = 1000;
+/** A session is retired after a timeout or a proxy's outage, but not before this age. */
+const MIN_AGE = 500;
+/** After a burst, failed connections are replaced at this rate, however many calls are retrying. */
+const RECONNECT_INTERVAL = 100;
+const RECONNECT_BURST_TIME = 10 * RECONNECT_INTERVAL;
 
 /** Renewals have their own session, so that they never wait for the streams, flow control or socket of other calls. */
 export type Lane = "calls" | "renewals";
@@ -33,6 +40,9 @@ export class Connection {
   readonly #connected = new Map<Lane, Session>();
   readonly #open = new Set<Session>();
   readonly #isOverloaded: () => boolean;
+  /** Only the latest result, so that a name that was removed is not used while others resolve. */
+  #lastLookup: { host: string; addresses: string[] } | undefined;
+  #reconnectAt = Number.NEGATIVE_INFINITY;
   #isClosed = false;
 
   constructor(settings: ResolvedSettings, isOverloaded: () => boolean = () => false) {
@@ -57,16 +67,17 @@ export class Connection {
       return session;
     }
     if (this.#current.get(lane) === current) {
-      const connecting = detached(() => this.#connect(lane));
+      const connecting = detached(() => this.#connect(lane, !session?.hasSettings));
       this.#current.set(lane, connecting);
     }
     return this.session(lane);
   }
 
-  /** Retires a session on which a call timed out. During an overload it is merely busy, and that would add load. */
-  reportTimeout(session: Session | undefined): void {
-    if (!this.#isOverloaded() || session !== this.#connected.get("calls")) {
-      session?.retire();
+  /** Retires a session after a timeout or a proxy's outage. During an overload that would only add load. */
+  reportFailure(session: Session | undefined): void {
+    const isBusy = this.#isOverloaded() && session === this.#connected.get("calls");
+    if (session && !isBusy && now() - session.createdAt >= MIN_AGE) {
+      session.retire();
     }
   }
 
@@ -88,11 +99,17 @@ export class Connection {
     }
   }
 
-  async #connect(lane: Lane): Promise<Session> {
+  async #connect(lane: Lane, isRateLimited: boolean): Promise<Session> {
+    if (isRateLimited) {
+      this.#reconnectAt = Math.max(this.#reconnectAt, now() - RECONNECT_BURST_TIME) + RECONNECT_INTERVAL;
+      if (this.#reconnectAt > now()) {
+        await sleep(this.#reconnectAt - now(), undefined, { keepsAlive: false });
+      }
+    }
     this.reloadTls();
     try {
       const session = await this.#roundRobin.connect(lane, this.#endpoints, async ({ url, addresses }) =>
-        addresses.connect(lane, await resolve(hostOf(url)), (address) => this.#connectTo(url, address)),
+        addresses.connect(lane, await this.#resolve(hostOf(url)), (address) => this.#connectTo(url, address)),
       );
       const fallback = this.#fallback(lane) && !(await session.isAccepted()) && this.#fallback(lane);
       if (fallback) {
@@ -107,6 +124,21 @@ export class Connection {
       this.#current.delete(lane);
       throw new NotConnected(error);
     }
+  }
+
+  /** A host's addresses, sorted because a DNS server may shuffle them. The last ones are used while DNS fails. */
+  async #resolve(host: string): Promise<string[]> {
+    const last = this.#lastLookup?.host === host ? this.#lastLookup.addresses : undefined;
+    const lookup = promisify(dns.lookup)(host, { all: true, hints: dns.ADDRCONFIG }).then((found) => {
+      this.#lastLookup = { host, addresses: found.map(({ address }) => address).sort() };
+      return this.#lastLookup.addresses;
+    });
+    const result = last ? lookup.catch(() => last) : lookup;
+    const found = (await withTimeout(last ? LOOKUP_PATIENCE : CONNECT_TIMEOUT, result, { keepsAlive: false })) ?? last;
+    if (found === undefined) {
+      throw new Error(`DNS lookup of ${host} timed out`);
+    }
+    return found;
   }
 
   /** Renewals share the other calls' session if they cannot open their own, as at a connection limit. */
@@ -150,14 +182,4 @@ class RoundRobin {
     }
     return winner.session;
   }
-}
-
-/** The addresses of a host. Sorted, because a DNS server may shuffle them. */
-async function resolve(host: string): Promise<string[]> {
-  const lookup = promisify(dns.lookup)(host, { all: true, hints: dns.ADDRCONFIG });
-  const found = await withTimeout(CONNECT_TIMEOUT, lookup, { keepsAlive: false });
-  if (found === undefined) {
-    throw new Error(`DNS lookup of ${host} timed out`);
-  }
-  return found.map(({ address }) => address).sort();
 }

@@ -38,7 +38,7 @@ export function toClaimlockError(error: unknown, endpoint: string): ClaimlockErr
   if (!hasGrpcStatus(status)) {
     return localFailure(status, endpoint);
   }
-  const info = detail(status, ErrorInfoSchema);
+  const info = status.findDetails(ErrorInfoSchema).find(({ domain }) => domain === "claimlock");
   const retry = detail(status, RetryInfoSchema);
   const fields = detail(status, BadRequestSchema)?.fieldViolations ?? [];
   return statusError(status.code, status.rawMessage, {

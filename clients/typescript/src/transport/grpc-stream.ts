@@ -10,7 +10,7 @@ import type { DescMethod } from "@bufbuild/protobuf";
 import { findTrailerError, validateResponse } from "@connectrpc/connect/protocol-grpc";
 import type { ClaimlockError } from "../errors.js";
 import { type Connection, type Lane, laneOf } from "./connection.js";
-import { toClaimlockError, unreachable } from "./failure.js";
+import { isRemoteOutage, toClaimlockError, unreachable } from "./failure.js";
 import type { Session } from "./session.js";
 
 /** Fits the largest response that a server can be configured to store. */
@@ -97,6 +97,10 @@ export class GrpcStream {
       // Servers and proxies rate-limit resets, so send none if both sides are done.
       if (this.#status === undefined || !this.#stream?.writableFinished) {
         this.#stream?.close(http2.constants.NGHTTP2_CANCEL);
+      }
+      // Only the server gives a reason, and it sends GOAWAY if its clients should leave.
+      if (failure?.reason === "" && isRemoteOutage(failure)) {
+        this.#connection.reportFailure(this.session);
       }
       this.#listener?.onEnd(failure);
       this.#listener = undefined;

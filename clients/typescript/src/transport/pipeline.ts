@@ -294,7 +294,7 @@ class CallStream implements GrpcStreamListener {
     let next = Number.POSITIVE_INFINITY;
     for (const [requestId, { deadline }] of this.#pending) {
       if (deadline <= time) {
-        this.#connection.reportTimeout(session);
+        this.#connection.reportFailure(session);
         this.#cancel(requestId, session === undefined ? neverSent(label) : deadlineExceeded(label));
       } else {
         next = Math.min(next, deadline);

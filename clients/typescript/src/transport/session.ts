@@ -18,12 +18,13 @@ const SESSION_MEMORY = 1024;
 /** One HTTP/2 connection. Its socket is unreferenced: each pending call's timer keeps the process alive instead. */
 export class Session {
   readonly connected: Promise<void>;
+  readonly createdAt = now();
+  hasSettings = false;
   readonly #socket: net.Socket;
   readonly #session: http2.ClientHttp2Session;
   /** Until the server's settings arrive, Node.js assumes a limit of 100 streams. */
   readonly #limitKnown: Promise<void>;
   #stopWaiting = () => {};
-  #hasSettings = false;
   #streams = 0;
   #isRetired = false;
   #lastActivity = now();
@@ -50,7 +51,7 @@ export class Session {
       this.#session.once("remoteSettings", () => resolve()).once("close", resolve);
     });
     this.#session.once("remoteSettings", () => {
-      this.#hasSettings = true;
+      this.hasSettings = true;
     });
     this.#session.on("goaway", () => this.retire());
     this.onClose(() => {
@@ -75,7 +76,7 @@ export class Session {
   /** Whether the server responds. At its connection limit, a server or proxy may still complete the TCP handshake. */
   async isAccepted(): Promise<boolean> {
     await withTimeout(CONNECT_TIMEOUT, this.#limitKnown, { keepsAlive: false });
-    return this.#hasSettings;
+    return this.hasSettings;
   }
 
   get isRetired(): boolean {

@@ -59,7 +59,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
     });
     const unlisten = onAbort(signal, () => stream.end(new Cancelled(signal?.reason)));
     const timer = new DeadlineTimer({ keepsAlive, graceAfterStall: true }, () => {
-      connection.reportTimeout(stream.session);
+      connection.reportFailure(stream.session);
       stream.end(stream.session === undefined ? neverSent(label) : deadlineExceeded(label));
     });
     timer.set(deadline);
