@@ -29,6 +29,8 @@ const (
 	maxBackoff      = 2 * time.Second
 	// The server keeps a waiter's queue position for only 3 s.
 	maxWaiterBackoff = 500 * time.Millisecond
+	// A channel to a proxy that reports an outage is replaced, but not before this age.
+	minProxyTime = 500 * time.Millisecond
 )
 
 // Invoke sends a unary CoordinationService RPC, such as [pb.CoordinationService_Claim_FullMethodName], with the
@@ -214,7 +216,10 @@ func (c *Client) attempt(
 	}
 	// During an overload the connection is merely busy, and replacing it would add load.
 	busy := pool == c.pool && c.limiter.isActive(time.Now())
-	if failure.Code == codes.DeadlineExceeded && failure.Reason == "" && time.Since(sent) >= minUnresponsive && !busy {
+	timedOut := failure.Code == codes.DeadlineExceeded && time.Since(sent) >= minUnresponsive
+	proxyOutage := failure.Code == codes.Unavailable && failure.isResponse && time.Since(ch.created) >= minProxyTime
+	// Only the server gives a reason, and it sends GOAWAY if its clients should leave.
+	if (timedOut || proxyOutage) && failure.Reason == "" && !busy {
 		pool.retire(ch)
 	}
 	return failure

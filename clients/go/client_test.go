@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -11,6 +12,8 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -25,6 +28,8 @@ func TestFromEnvValidatesSettings(t *testing.T) {
 		{"ENDPOINT=127.0.0.1:7420", "invalid endpoint"},
 		{"ENDPOINT=http://127.0.0.1:7420/v1", "invalid endpoint"},
 		{"ENDPOINT=http://127.0.0.1:1,https://127.0.0.1:2", "same scheme"},
+		{"ENDPOINT=http://user:se,cr@et@a:1", `invalid endpoint "***@a:1"`},
+		{"ENDPOINT=http://a:1,https://b:2,http://user:secret@c:3", `same scheme, got "***@c:3"`},
 		{"CALL_TIMEOUT=2.5", ""},
 		{"CALL_TIMEOUT=500ms", ""},
 		{"CALL_TIMEOUT=0", "CLAIMLOCK_CALL_TIMEOUT"},
@@ -82,6 +87,20 @@ func TestErrorNamesIgnoredVariablesOnOneLine(t *testing.T) {
 	_, err := client.TryLock(t.Context(), "r", claimlock.LockOptions{})
 	if want := `a\n\x1b\u0085\u2028 (New ignored CLAIMLOCK_CREDENTIAL; FromEnv reads the environment)`; err == nil || !strings.HasSuffix(err.Error(), want) {
 		t.Errorf("got %v, want %s", err, want)
+	}
+}
+
+func TestProxyOutageFailsOverDespiteItsErrorInfo(t *testing.T) {
+	outage, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Domain: "proxy.example", Reason: "RESPONSE_LOST"})
+	proxy := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return outage.Err() }))
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	go proxy.Serve(listener)
+	defer proxy.Stop()
+	for range 8 { // Each client starts at a random endpoint.
+		client := newClient(t, claimlock.Config{Endpoint: "http://" + listener.Addr().String() + "," + endpoint})
+		_, err := client.TryLock(t.Context(), rand.Text(), claimlock.LockOptions{})
+		must(t, err)
 	}
 }
 

@@ -135,10 +135,10 @@ func (c Config) parseEndpoints() (targets []string, secure bool, err error) {
 	for i, text := range strings.Split(strings.TrimSuffix(strings.TrimSpace(list), ","), ",") {
 		u, err := url.Parse(strings.TrimSpace(text))
 		if err != nil || defaultPorts[u.Scheme] == "" || u.Hostname() == "" || u.User != nil || u.RequestURI() != "/" {
-			return nil, false, fmt.Errorf("invalid endpoint %q; expected a URL such as http://127.0.0.1:7420", text)
+			return nil, false, fmt.Errorf("invalid endpoint %q; expected a URL such as http://127.0.0.1:7420", redacted(text, list))
 		}
 		if i > 0 && secure != (u.Scheme == "https") {
-			return nil, false, fmt.Errorf("endpoints must all use the same scheme, got %q", list)
+			return nil, false, fmt.Errorf("endpoints must all use the same scheme, got %q", redacted(list, list))
 		}
 		if secure = u.Scheme == "https"; !secure {
 			if err := c.checkPlaintext(u.Hostname()); err != nil {
@@ -148,4 +148,12 @@ func (c Config) parseEndpoints() (targets []string, secure bool, err error) {
 		targets = append(targets, "dns:///"+net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), defaultPorts[u.Scheme])))
 	}
 	return targets, secure, nil
+}
+
+// redacted returns part of an endpoint list, or only what follows its last "@", since a password may contain a comma.
+func redacted(part, list string) string {
+	if _, rest, found := strings.CutLast(list, "@"); found {
+		return "***@" + rest
+	}
+	return part
 }

@@ -215,8 +215,10 @@ func rpcError(err error) *RPCError {
 	for _, detail := range st.Details() {
 		switch detail := detail.(type) {
 		case *errdetails.ErrorInfo:
-			e.Reason = detail.Reason
-			e.notExecuted = detail.Metadata["not_executed"] == "true"
+			if detail.Domain == "claimlock" {
+				e.Reason = detail.Reason
+				e.notExecuted = detail.Metadata["not_executed"] == "true"
+			}
 		case *errdetails.RetryInfo:
 			e.RetryAfter = detail.RetryDelay.AsDuration()
 		}

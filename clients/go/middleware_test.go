@@ -202,7 +202,7 @@ func TestUploadsLeaveNoTemporaryFiles(t *testing.T) {
 }
 
 func TestOverloadDoesNotFailOpen(t *testing.T) {
-	overloaded, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: "OVERLOADED"})
+	overloaded, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Domain: "claimlock", Reason: "OVERLOADED"})
 	config, options := withHook(func(context.Context, string) error { return overloaded.Err() }), httpOptions()
 	config.CallTimeout, options.FailOpen = 100*time.Millisecond, true
 	if got := summary(post(newClient(t, config).Middleware(options)(http.NotFoundHandler()), "k")); got != "503 unavailable" {
