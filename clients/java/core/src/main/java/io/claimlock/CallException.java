@@ -126,7 +126,8 @@ public final class CallException extends ClaimlockException {
     boolean notExecuted = false;
     try {
       for (Any detail : StatusProto.fromStatusAndTrailers(status, trailers).getDetailsList()) {
-        if (detail.is(ErrorInfo.class)) {
+        if (detail.is(ErrorInfo.class)
+            && detail.unpack(ErrorInfo.class).getDomain().equals("claimlock")) {
           ErrorInfo info = detail.unpack(ErrorInfo.class);
           reason = info.getReason();
           notExecuted = info.getMetadataOrDefault("not_executed", "").equals("true");

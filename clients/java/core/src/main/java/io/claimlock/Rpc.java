@@ -157,11 +157,12 @@ final class Rpc {
   /** The error that an empty response to a waiting Claim or AcquireLock stands for. */
   private static StatusRuntimeException draining() {
     var delay = Durations.toProto(Duration.ofMillis(100));
+    var info = ErrorInfo.newBuilder().setDomain("claimlock").setReason("DRAINING");
     return StatusProto.toStatusRuntimeException(
         Status.newBuilder()
             .setCode(Code.UNAVAILABLE_VALUE)
             .setMessage("connection is draining; reconnect and retry")
-            .addDetails(Any.pack(ErrorInfo.newBuilder().setReason("DRAINING").build()))
+            .addDetails(Any.pack(info.build()))
             .addDetails(Any.pack(RetryInfo.newBuilder().setRetryDelay(delay).build()))
             .build());
   }

@@ -68,7 +68,7 @@ public final class Settings {
 
   /** {@code http://host:port}, {@code https://host:port}, or a comma-separated list of either. */
   public Settings endpoint(String urls) {
-    List<URI> parsed = Arrays.stream(urls.split(",")).map(Settings::parseEndpoint).toList();
+    List<URI> parsed = Arrays.stream(urls.split(",")).map(url -> parseEndpoint(url, urls)).toList();
     if (parsed.stream().map(URI::getScheme).distinct().count() != 1) {
       throw new IllegalArgumentException("endpoints must all use the same scheme, got " + urls);
     }
@@ -199,10 +199,12 @@ public final class Settings {
     }
   }
 
-  private static URI parseEndpoint(String url) {
+  private static URI parseEndpoint(String url, String list) {
     if (!url.strip().matches("https?://([\\w.-]+|\\[[\\p{XDigit}:.]+])(:\\d{1,5})?/?")) {
+      // A password may contain a comma, so hide all of the list up to its last "@".
+      String shown = list.contains("@") ? "***" + list.substring(list.lastIndexOf('@')) : url;
       throw new IllegalArgumentException(
-          "invalid endpoint \"" + url + "\"; expected http://host:port or https://host:port");
+          "invalid endpoint \"" + shown + "\"; expected http://host:port or https://host:port");
     }
     return URI.create(url.strip());
   }

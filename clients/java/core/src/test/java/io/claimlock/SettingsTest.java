@@ -5,6 +5,10 @@ import static org.assertj.core.api.Assertions.assertThatIllegalArgumentException
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.google.common.base.Splitter;
+import com.google.protobuf.Any;
+import com.google.rpc.ErrorInfo;
+import com.google.rpc.Status;
+import io.grpc.protobuf.StatusProto;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -47,6 +51,7 @@ class SettingsTest {
           """
           ENDPOINT=localhost:7420                             | invalid endpoint
           ENDPOINT=http://localhost/path                      | invalid endpoint
+          ENDPOINT=http://user:se,cr@et@a:1                   | invalid endpoint "***@a:1"
           ENDPOINT=http://localhost:1,https://localhost:2     | same scheme
           CALL_TIMEOUT=soon                                   | CLAIMLOCK_CALL_TIMEOUT
           CALL_TIMEOUT=0                                      | positive
@@ -103,6 +108,15 @@ class SettingsTest {
           .hasMessageContaining("ignores CLAIMLOCK_CREDENTIAL;")
           .hasMessageNotContaining("s3cret");
     }
+  }
+
+  @ParameterizedTest
+  @CsvSource({"claimlock, RESPONSE_LOST", "proxy.example, UNAVAILABLE"})
+  void onlyTheServerGivesAReason(String domain, CallException.Kind kind) {
+    var info = ErrorInfo.newBuilder().setDomain(domain).setReason("RESPONSE_LOST").build();
+    var status = Status.newBuilder().setCode(14).addDetails(Any.pack(info));
+    var e = StatusProto.toStatusException(status.build());
+    assertThat(CallException.from(e.getStatus(), e.getTrailers(), false).kind()).isEqualTo(kind);
   }
 
   @Test

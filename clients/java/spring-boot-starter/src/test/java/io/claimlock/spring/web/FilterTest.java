@@ -114,7 +114,8 @@ class FilterTest {
         throw io.grpc.Status.INVALID_ARGUMENT.asRuntimeException();
       }
       if (isOverloaded && method.getFullMethodName().endsWith("/Claim")) {
-        var reason = Any.pack(ErrorInfo.newBuilder().setReason("OVERLOADED").build());
+        var info = ErrorInfo.newBuilder().setDomain("claimlock").setReason("OVERLOADED");
+        var reason = Any.pack(info.build());
         var status = Status.newBuilder().setCode(Code.UNAVAILABLE_VALUE).addDetails(reason);
         var delay = RetryInfo.newBuilder().setRetryDelay(Duration.newBuilder().setSeconds(60));
         status.addDetails(Any.pack(delay.build()));
