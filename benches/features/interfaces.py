@@ -9,8 +9,9 @@ import resource
 import signal
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from subprocess import PIPE
 from typing import Any
@@ -107,12 +108,15 @@ class Json(Interface):
 
 class Grpc(Json):
     async def start(self, stack: AsyncExitStack) -> None:
-        self.channel: Any = await stack.enter_async_context(grpc.aio.insecure_channel(ENDPOINT.removeprefix("http://")))
+        # The server limits the calls on one connection, which thousands of waiters would exceed.
+        connect = partial(grpc.aio.insecure_channel, options=[("grpc.use_local_subchannel_pool", 1)])
+        channels = [await stack.enter_async_context(connect(ENDPOINT.removeprefix("http://"))) for _ in range(8)]
+        self.channels: Iterator[Any] = itertools.cycle(channels)
 
     async def call(self, method: str, request: Message) -> Message:
         rpc, symbols = METHODS[method], symbol_database.Default()
         encoded = json_format.ParseDict(request, symbols.GetSymbol(rpc.input_type.full_name)()).SerializeToString()
-        reply = await self.channel.unary_unary(f"/{rpc.containing_service.full_name}/{method}")(encoded)
+        reply = await next(self.channels).unary_unary(f"/{rpc.containing_service.full_name}/{method}")(encoded)
         return json_format.MessageToDict(symbols.GetSymbol(rpc.output_type.full_name).FromString(reply))
 
 

@@ -65,7 +65,7 @@ FEATURES = {
     "locks": Feature(s.locks, API + CLI + CLIENTS, 16, "lock"),
     "lock-blocks": Feature(partial(s.blocks, command="withLock"), CLI + CLIENTS, 16, "lock"),
     "contended": Feature(s.contended, API + CLI + CLIENTS, 16, "grant"),
-    "shared": Feature(s.shared, API + CLI + CLIENTS, 100, "holder", twin="locks"),
+    "shared": Feature(s.shared, API + CLI + CLIENTS, 16, "holder", twin="locks"),
     "fixed-leases": Feature(partial(s.locks, is_fixed=True), API + CLI + CLIENTS, 16, "lock"),
     "hand-over": Feature(partial(s.locks, is_fixed=True, is_handed_over=True), CLIENTS, 16, "lock"),
     "groups": Feature(partial(s.blocks, command="lockAll"), CLI + CLIENTS, 100, "lock", twin="locks"),

@@ -85,10 +85,12 @@ async def contended(t: Trial) -> None:
 
 
 async def shared(t: Trial) -> None:
-    resource, names = t.name(), t.names(t.size)
-    with t.timed(t.size):
-        await each(partial(t.expect, "acquired", "lock", resource=resource, mode="SHARED"), names)
-        await each(partial(t.expect, "released", "release"), names)
+    """`size` callers take two shares of one lock each, and then release them."""
+    names = t.names(2 * t.size)
+    acquire = partial(t.expect, "acquired", "lock", resource=t.name(), mode="SHARED", leaseMs=30_000)
+    with t.timed(len(names)):
+        await each(acquire, names, callers=t.size)
+        await each(partial(t.expect, "released", "release"), names, callers=t.size)
 
 
 async def blocks(t: Trial, command: str) -> None:
