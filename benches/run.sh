@@ -39,7 +39,7 @@ python() {
 }
 
 lab() { # the name of a benchmark in tests/robustness/cmd, flags...
-    [[ $1 != quorum ]] || cargo build --release --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
+    [[ $1 != quorum ]] || cargo build --release --locked --target-dir target --package rivals
     [[ $1 != replication ]] || set -- "$1" -baseline "$baseline" "${@:2}"
     CGO_ENABLED=0 go -C tests/robustness build -o "$PWD/target/lab/" "./cmd/bench-$1"
     exec "target/lab/bench-$1" "${@:2}"

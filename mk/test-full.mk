@@ -135,9 +135,8 @@ test-newest: test-needs all-clients ## Run the adapters' tests on each framework
 	cargo test $(workspace) --no-run
 	for script in tests/newest/$(TEST)*.sh; do $(on-debug-binary) $$script || exit; done
 
-test-workspaces: fuzz-lock ## Check that the fuzzers and benchmark baselines, which are separate Cargo workspaces, compile.
+test-workspaces: fuzz-lock ## Check that the fuzzers, which are a separate Cargo workspace, compile.
 	@$(needs) build c++
-	cargo check --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
 	RUSTFLAGS='--cfg fuzzing' cargo check --manifest-path fuzz/Cargo.toml
 
 test-cargo: ## Plain `cargo test`, which builds without the `faults` feature.

@@ -62,7 +62,7 @@ if [ -z "${CLAIMLOCK:-}" ]; then
   build
   CLAIMLOCK=$PWD/target/release/claimlock
 fi
-if compares unary traces locks one-caller contended; then build --manifest-path benches/compare/rivals/Cargo.toml; fi
+if compares unary traces locks one-caller contended; then build --package rivals; fi
 rivals=$PWD/target/release/rivals
 
 # The middleware benchmarks add a variant if these are set.

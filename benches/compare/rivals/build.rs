@@ -1,5 +1,7 @@
 //! Compiles Claimlock's contract, and as much of the others' as is called.
 
+#![expect(clippy::disallowed_macros, reason = "Cargo reads the output")]
+
 use std::error::Error;
 
 const CONTRACT: &str = "../../../proto";
