@@ -202,6 +202,7 @@ def test_completion_is_a_loss_only_if_by_another(claimlock_client, claimlock_pro
         ("release", {}, []),
         ("close", {}, []),
         ("force, wait", {}, ["forced"]),
+        ("stall the worker, force, wait", {}, ["forced"]),
         ("force, release", {}, ["forced"]),
         ("disconnect, wait, release", {"lease": 1}, ["unconfirmed"]),
         ("stall the worker, disconnect, wait, release", {"lease": 1}, ["unconfirmed"]),
@@ -214,7 +215,7 @@ def test_loss_span(claimlock_service, claimlock_proxy, name, recorded, end, opti
     with tracer.start_as_current_span("holder") as holder:
         lock = client.lock(name, **options)
     actions = {
-        "stall the worker": lambda: runtime.current().worker.call_soon(lambda: time.sleep(3)),
+        "stall the worker": lambda: runtime.current().worker.call_soon(lambda: lock.lost.wait(20) and time.sleep(0.2)),
         "enter": lock.__enter__,
         "force": lambda: force_release(claimlock_service, name),
         "disconnect": claimlock_proxy.cut,

@@ -50,6 +50,11 @@ class Runtime:
             closable.start_closing()
         for closable in closables:
             closable.finish_closing()
+        self.flush_telemetry()
+
+    def flush_telemetry(self) -> None:
+        # The worker may not have reported a loss that its holder has already seen.
+        telemetry.flush(self.worker)
         telemetry.flush(self.telemetry)
 
 
@@ -108,7 +113,7 @@ def at_exit() -> None:
 
 def flush_telemetry() -> None:
     if runtime := started():
-        telemetry.flush(runtime.telemetry)
+        runtime.flush_telemetry()
 
 
 def _divert_from_worker(record: logging.LogRecord) -> bool:
