@@ -108,7 +108,9 @@ def test_outage_reconnects_are_limited() -> None:
     peers: set[str] = set()
 
     def claim(request: object, context: grpc.ServicerContext) -> None:
-        peers.add(context.peer())
+        # A call that has already been cancelled has no peer.
+        if peer := context.peer():
+            peers.add(peer)
         failing("UNAVAILABLE")(request, context)
 
     with serving(Claim=claim) as endpoint, Claimlock(endpoint, call_timeout=0.1) as client:
