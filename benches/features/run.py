@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import scenarios as s
-from interfaces import Cli, Driver, Grpc, Interface, Json, Orders, descendants
+from interfaces import Cli, Driver, Grpc, Interface, Json, Orders
 from trial import Cost, Trial
 
 RUST = os.environ["RUST_PROGRAMS"] + "/claimlock-rust"
@@ -88,9 +88,12 @@ async def measure(feature: Feature, name: str) -> list[Cost]:
     """Returns the median costs at both sizes, in a new application."""
     directory, server = Path(os.environ["SERVER_DIR"]), int(os.environ["SERVER_PID"])
     [address] = re.findall(r"HTTP on ([\d.]+:\d+)", (directory / "server.out").read_text())
-    empty = ["redis-cli", "-s", f"{directory}/data/redis.sock", "--eval", "benches/compare/delete-data.lua"]
+    redis_cli = ["redis-cli", "-s", f"{directory}/data/redis.sock"]
+    empty = [*redis_cli, "--eval", "benches/compare/delete-data.lua"]
+    info = await asyncio.to_thread(subprocess.check_output, [*redis_cli, "INFO", "server"])
+    [redis] = map(int, re.findall(rb"process_id:(\d+)", info))
     interface, direct, rng = INTERFACES[name](), Json(), random.Random(options.seed)
-    new_trial = partial(Trial, interface, direct, f"http://{address}/metrics", [server, *descendants(server)], rng)
+    new_trial = partial(Trial, interface, direct, f"http://{address}/metrics", [server, redis], rng)
 
     async def repeat(size: int) -> Cost:
         trial, end = new_trial(round(size * options.scale)), time.monotonic() + options.seconds

@@ -40,7 +40,7 @@ class Trial:
     interface: Interface
     direct: Json  # for set-up
     metrics_url: str
-    server_pids: list[int]  # Claimlock's, and then those of its Redis
+    server_pids: list[int]  # Claimlock's, and then that of its Redis
     rng: random.Random
     size: int
     costs: list[Cost] = field(default_factory=list)
