@@ -3,6 +3,8 @@
 DOCKER ?= docker
 # The repository that `make docker` tags, and that the chart in dist/ uses.
 IMAGE ?= claimlock
+# PGO=1 makes `make dist` use profile-guided optimisation, as a release does.
+PGO ?=
 version := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 
 version: ## Copy the version in Cargo.toml to the clients, the chart and the lock files.
@@ -13,8 +15,13 @@ dist: ## Build the files of a release in dist/.
 	@$(needs) build dpkg-dev helm node python java
 	@scripts/python-needs.sh
 	scripts/version.py --check
+ifdef PGO
+	@$(needs) llvm-tools redis-server
+	CLAIMLOCK_COMMIT=$(commit) scripts/pgo-build.sh
+else
 	CLAIMLOCK_COMMIT=$(commit) cargo build --release --locked --bin claimlock --target-dir target
-	scripts/dist.sh target/release/claimlock $(version) $(commit) $(IMAGE)
+endif
+	scripts/dist.sh target/$(if $(PGO),pgo,release)/claimlock $(version) $(commit) $(IMAGE)
 
 publish: ## Upload dist/ and the images from a tagged commit; see docs/internals/releasing.md.
 	@$(needs) build curl gh gpg helm jq node twine

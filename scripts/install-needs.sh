@@ -7,7 +7,7 @@
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
 #   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin, prometheus, jq, ip, valgrind, dbos, restate, temporal, grpcurl,
-#   plpgsql-check, ssh, ruby-grpc, nodes, rubocop
+#   plpgsql-check, ssh, ruby-grpc, nodes, rubocop, llvm-tools
 # It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
 # An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
 #
@@ -365,6 +365,10 @@ setup_rustfmt() {
 
 setup_clippy() {
     cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
+}
+
+setup_llvm-tools() {
+    [[ -x $(rustc --print target-libdir)/../bin/llvm-profdata ]] || rustup component add llvm-tools
 }
 
 from_conda() { # directory in TOOLS_DIR, package...

@@ -222,7 +222,7 @@ export GNUPGHOME=$work DOCKER_CONFIG=$work HELM_REGISTRY_CONFIG=$work/helm.json
 [[ $image == ghcr.io/*/* ]] || fail "IMAGE is $image; expected ghcr.io/OWNER/NAME"
 (cd dist && sha256sum --check --quiet SHA256SUMS && [[ $(<COMMIT) == "$commit" ]] &&
     tar -xOf "claimlock-$version.tgz" claimlock/values.yaml | grep -xF "  repository: $image" >/dev/null) ||
-    fail "dist/ is damaged, or is for another commit or image; run: make dist IMAGE=$image"
+    fail "dist/ is damaged, or is for another commit or image; run: make dist PGO=1 IMAGE=$image"
 for part; do [[ " ${parts[*]} " == *" $part "* ]] || fail "unknown part $part; expected one of: ${parts[*]}"; done
 
 for part; do

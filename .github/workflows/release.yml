@@ -8,7 +8,7 @@ jobs:
   # A separate job keeps the credentials from the dependencies' install scripts.
   dist:
     uses: ./.github/workflows/make.yml
-    with: {arguments: "test-ci test-install IMAGE=ghcr.io/${{ github.repository }}"}
+    with: {arguments: "test-ci test-install PGO=1 IMAGE=ghcr.io/${{ github.repository }}"}
   images:
     uses: ./.github/workflows/images.yml
   wheels:
