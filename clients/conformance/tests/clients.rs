@@ -52,7 +52,7 @@ const SMOKE_FILES: [&str; 11] = [
 ];
 
 /// The gate also runs these for Java, so that it covers them in every language.
-const LOCK_FILES: [&str; 2] = ["fixed_leases", "lock_names"];
+const LOCK_FILES: [&str; 4] = ["fixed_leases", "hand_over", "lock_names", "stuck_holders"];
 
 /// The other `calls` clients also have a smoke run over Pipeline.
 const UNARY_ONLY: [&str; 2] = ["go", "java"];

@@ -35,12 +35,14 @@ calls! {
     AcquireLock acquire_lock;
     RenewLock renew_lock;
     ReleaseLock release_lock;
+    TransferLock transfer_lock;
     GetClaim get_claim;
     ListClaims list_claims;
     ResolveClaim resolve_claim;
     InspectClaim inspect_claim;
     ListUncertainClaims list_uncertain_claims;
     ResolveInspectedClaim resolve_inspected_claim;
+    EndClaim end_claim;
     GetLock get_lock;
     ListLocks list_locks;
     ForceReleaseLock force_release_lock;

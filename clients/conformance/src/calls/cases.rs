@@ -161,6 +161,8 @@ pub struct Step {
     pub error: Option<Value>,
     /// Polls until the response matches.
     pub eventually: Option<Value>,
+    /// Makes `asked` ignore the requests that do not match.
+    pub only: Option<Value>,
     pub times: Option<Value>,
     pub each: Option<Value>,
     /// The latest time for the response, in milliseconds.

@@ -35,6 +35,7 @@ pub fn reason(reason: LossReason) -> &'static str {
         LossReason::Forced => "FORCED",
         LossReason::Completed => "COMPLETED",
         LossReason::LeaseOver => "LEASE_OVER",
+        LossReason::Adopted => "ADOPTED",
         LossReason::NotRenewed => "NOT_RENEWED",
         LossReason::Unknown => "UNKNOWN",
     }

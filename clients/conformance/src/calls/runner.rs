@@ -409,7 +409,12 @@ impl Runner {
         let times = step.times.clone().unwrap_or_default();
         let deadline = Instant::now() + step.within.map_or(BOUND, Duration::from_millis);
         let requests = loop {
-            let requests = stub.requests(name);
+            let mut requests = stub.requests(name);
+            if let Some(only) = &step.only {
+                requests.retain(|request| {
+                    match_value(only, Some(request), Kind::Message, &mut self.variables).is_ok()
+                });
+            }
             let count = json!(requests.len());
             match match_value(&times, Some(&count), Kind::Driver, &mut self.variables) {
                 Ok(()) => break requests,
