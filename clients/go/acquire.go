@@ -27,8 +27,8 @@ type acquisition struct {
 	send          func(ctx context.Context, wait *durationpb.Duration) (grant, error)
 	// hold starts the lease. It returns false if the client is closing.
 	hold func(grant) bool
-	// rollback undoes a grant that may not have been delivered. It is nil for a caller's own token or a
-	// ticket's, which may belong to work that is still running.
+	// rollback undoes a grant that may not have been delivered. It is nil for a caller's own token,
+	// which may belong to work that is still running.
 	rollback func(context.Context) error
 }
 

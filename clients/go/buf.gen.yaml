@@ -10,4 +10,4 @@ plugins:
     out: .
     opt: paths=source_relative
     # Users' fakes implement the released service interfaces, so those must not gain methods.
-    exclude_types: [claimlock.v1.CoordinationService.WatchLock]
+    exclude_types: [claimlock.v1.CoordinationService.WatchLock, claimlock.v1.CoordinationService.TransferLock]

@@ -41,6 +41,7 @@ func (c *Client) Lead(ctx context.Context, name string, options LeadOptions, wor
 	for {
 		lock, err := c.lock(reportOutages(ctx), ctx, name, LockOptions{
 			Holder: options.Holder, Lease: cmp.Or(options.Lease, 15*time.Second), LockDelay: options.LockDelay, EndOnClose: options.EndOnClose,
+			Standby: true,
 		}, lockUse{runsWork: true})
 		if isFatal(err) {
 			return err

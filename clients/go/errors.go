@@ -134,6 +134,7 @@ const (
 	LossNotFound   LossReason = "NOT_FOUND"   // The server has no record of the lease.
 	LossTakenOver  LossReason = "TAKEN_OVER"  // It was granted to another caller.
 	LossReleased   LossReason = "RELEASED"    // It was released, handed over or abandoned with this token.
+	LossAdopted    LossReason = "ADOPTED"     // Another caller adopted the lock's ticket.
 	LossForced     LossReason = "FORCED"      // An operator revoked it.
 	LossCompleted  LossReason = "COMPLETED"   // The claim was completed.
 	LossUnknown    LossReason = "UNKNOWN"     // The server gave a reason that this client does not know.

@@ -107,7 +107,7 @@ func (c *Client) lockAll(ctx, parent context.Context, resources []Resource, opti
 	tokens := map[string]int64{}
 	for _, l := range g.locks {
 		tokens[l.lease.ref.GetLock().Resource] = l.FencingToken
-		context.AfterFunc(l.Context(), func() { _ = g.Err() })
+		context.AfterFunc(l.Context(), func() { _ = g.err() })
 	}
 	for _, r := range resources {
 		g.FencingTokens[r.Name] = tokens[resourceOf(r.Name)]
@@ -216,6 +216,14 @@ func (g *LockGroup) Context() context.Context { return g.ctx }
 
 // Err is like [Lock.Err]. It returns the first loss.
 func (g *LockGroup) Err() error {
+	loss := g.err()
+	for _, l := range g.locks {
+		l.lease.traceIdleExpiry()
+	}
+	return loss
+}
+
+func (g *LockGroup) err() error {
 	g.client.mu.Lock()
 	defer g.client.mu.Unlock()
 	return g.errLocked()

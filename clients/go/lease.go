@@ -36,6 +36,8 @@ type lease struct {
 	completed  atomic.Bool // The holder has completed the claim in SQL, so its work continues without a lease.
 	completing atomic.Bool // The holder has sent a Complete, which a renewal or notification may report first.
 
+	expiredIdle atomic.Bool // It is fixed, and expired outside any work that the client runs.
+
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	wake   chan struct{}
@@ -228,8 +230,10 @@ func (l *lease) checkLocked() {
 		l.expiryTimer.Reset(left)
 		return
 	}
-	if l.isManagedLocked() || l.working.Load() { // Otherwise a fixed lease has ended as planned.
+	if l.isManagedLocked() || l.working.Load() {
 		l.traceLossLocked("unconfirmed")
+	} else {
+		l.expiredIdle.Store(true)
 	}
 	l.loss = &LeaseLostError{Reason: LossNotRenewed, Detail: "no renewal succeeded in time"}
 	l.cancel(l.loss)

@@ -43,6 +43,8 @@ type LockOptions struct {
 	// FixedLease turns background renewal off: the lock expires after Lease, unless [Lock.Renew] extends it. It outlives
 	// its client and process. It requires Lease, and cannot be combined with EndOnClose.
 	FixedLease bool
+	// Standby marks a wait that is meant to be long, so that it raises no alert for a stuck holder. FixedLease implies it.
+	Standby bool
 }
 
 func (o LockOptions) validate() error {
@@ -161,6 +163,7 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 		Lease:       optionalDuration(options.Lease),
 		MaxHolders:  options.MaxHolders,
 		HoldAtLeast: optionalDuration(options.HoldAtLeast),
+		MonitorWait: !options.Standby && !options.FixedLease,
 	}
 	request.LockDelay, request.DefaultLockDelay = options.delays()
 	if options.Shared {
@@ -253,7 +256,10 @@ func (l *Lock) Context() context.Context { return l.ctx }
 
 // Err returns nil while the lock is held, and a [LeaseLostError] afterwards. Unlike the context, it does not depend
 // on a timer, so it is accurate immediately after the process was paused.
-func (l *Lock) Err() error { return l.lease.err() }
+func (l *Lock) Err() error {
+	defer l.lease.traceIdleExpiry()
+	return l.lease.err()
+}
 
 // Release releases the lock and returns the remaining HoldAtLeast time. It returns [ErrLeaseLost] if the lock was no
 // longer held. If ctx is done, it waits up to 1 s, and the release then continues in the background.
@@ -314,6 +320,7 @@ func (l *Lock) Renew(ctx context.Context, lease time.Duration) (time.Duration, e
 	defer context.AfterFunc(l.lease.active, cancel)()
 	err := l.renew(ctx, lease)
 
+	defer l.lease.traceIdleExpiry()
 	l.lease.client.mu.Lock()
 	defer l.lease.client.mu.Unlock()
 	l.lease.checkLocked()
@@ -324,14 +331,6 @@ func (l *Lock) Renew(ctx context.Context, lease time.Duration) (time.Duration, e
 }
 
 func (l *Lock) renew(ctx context.Context, lease time.Duration) error {
-	sent, response, err := l.sendRenewal(ctx, lease)
-	if err != nil {
-		return err
-	}
-	return l.lease.apply(sent, response)
-}
-
-func (l *Lock) sendRenewal(ctx context.Context, lease time.Duration) (time.Time, *pb.RenewLockResponse, error) {
 	c, ref := l.lease.client, l.lease.ref.GetLock()
 	request := &pb.RenewLockRequest{
 		Tenant: l.lease.ref.Tenant, Resource: ref.Resource, LockToken: ref.LockToken,
@@ -339,5 +338,8 @@ func (l *Lock) sendRenewal(ctx context.Context, lease time.Duration) (time.Time,
 	}
 	var response pb.RenewLockResponse
 	sent, err := c.call(ctx, pb.CoordinationService_RenewLock_FullMethodName, request, &response)
-	return sent, &response, err
+	if err != nil {
+		return err
+	}
+	return l.lease.apply(sent, &response)
 }

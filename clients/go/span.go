@@ -69,6 +69,16 @@ func (l *lease) traceLossLocked(reason string) {
 	}
 }
 
+// traceIdleExpiry is called when the holder uses its lock. A fixed lease that is never used again, like a throttle's,
+// has ended as planned.
+func (l *lease) traceIdleExpiry() {
+	if l.expiredIdle.Load() {
+		l.client.mu.Lock()
+		defer l.client.mu.Unlock()
+		l.traceLossLocked("unconfirmed")
+	}
+}
+
 // traceEndLocked takes the server's report that the lease has ended. lost is nil if the holder's own call ended it.
 func (l *lease) traceEndLocked(lost *pb.Lost) {
 	if lost != nil && !lost.GetCompletedByHolder() {

@@ -198,6 +198,8 @@ const (
 	LossReason_LOSS_REASON_COMPLETED LossReason = 5
 	// The lock's lease expired. It cannot be renewed, even if the lock is still free.
 	LossReason_LOSS_REASON_LEASE_OVER LossReason = 6
+	// TransferLock moved the lock to another token.
+	LossReason_LOSS_REASON_ADOPTED LossReason = 7
 )
 
 // Enum value maps for LossReason.
@@ -210,6 +212,7 @@ var (
 		4: "LOSS_REASON_FORCED",
 		5: "LOSS_REASON_COMPLETED",
 		6: "LOSS_REASON_LEASE_OVER",
+		7: "LOSS_REASON_ADOPTED",
 	}
 	LossReason_value = map[string]int32{
 		"LOSS_REASON_UNSPECIFIED": 0,
@@ -219,6 +222,7 @@ var (
 		"LOSS_REASON_FORCED":      4,
 		"LOSS_REASON_COMPLETED":   5,
 		"LOSS_REASON_LEASE_OVER":  6,
+		"LOSS_REASON_ADOPTED":     7,
 	}
 )
 
@@ -1764,8 +1768,12 @@ type AcquireLockRequest struct {
 	// The lock delay if lock_delay is unset, for a library's default. On a lock quorum, it is reduced
 	// to fit the maximum lease, where lock_delay would be rejected. Default 0; at most 60 s.
 	DefaultLockDelay *durationpb.Duration `protobuf:"bytes,11,opt,name=default_lock_delay,json=defaultLockDelay,proto3" json:"default_lock_delay,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Counts this wait in the metric of the longest wait, which alerts on a stuck holder. Leave it
+	// unset if a long wait is normal, as it is for a standby or a throttle. It is ignored if
+	// hold_at_least is set.
+	MonitorWait   bool `protobuf:"varint,12,opt,name=monitor_wait,json=monitorWait,proto3" json:"monitor_wait,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AcquireLockRequest) Reset() {
@@ -1873,6 +1881,13 @@ func (x *AcquireLockRequest) GetDefaultLockDelay() *durationpb.Duration {
 		return x.DefaultLockDelay
 	}
 	return nil
+}
+
+func (x *AcquireLockRequest) GetMonitorWait() bool {
+	if x != nil {
+		return x.MonitorWait
+	}
+	return false
 }
 
 type AcquireLockResponse struct {
@@ -2566,6 +2581,244 @@ func (x *Released) GetFreeIn() *durationpb.Duration {
 	return nil
 }
 
+type TransferLockRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Tenant   string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Resource string                 `protobuf:"bytes,2,opt,name=resource,proto3" json:"resource,omitempty"`
+	// The token that holds the lock. The transfer spends it.
+	FromLockToken string `protobuf:"bytes,3,opt,name=from_lock_token,json=fromLockToken,proto3" json:"from_lock_token,omitempty"`
+	// The new holder's token: 16 to 64 characters from [A-Za-z0-9_-], unique per transfer. Required.
+	LockToken string `protobuf:"bytes,4,opt,name=lock_token,json=lockToken,proto3" json:"lock_token,omitempty"`
+	// A human-readable name for the new holder. At most 255 bytes.
+	Holder string `protobuf:"bytes,5,opt,name=holder,proto3" json:"holder,omitempty"`
+	// The new holder's lease, from now; 1 ms to 24 h. Defaults to the lock's original lease. It never
+	// ends before the lease that it replaces.
+	Lease *durationpb.Duration `protobuf:"bytes,6,opt,name=lease,proto3" json:"lease,omitempty"`
+	// Cancels the transfer with these tokens, for a caller that never received its response. If the
+	// transfer took effect and lock_token has not renewed since, from_lock_token holds the lock
+	// again. In any case, a delayed transfer to lock_token can no longer succeed.
+	RollBack      bool `protobuf:"varint,7,opt,name=roll_back,json=rollBack,proto3" json:"roll_back,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferLockRequest) Reset() {
+	*x = TransferLockRequest{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferLockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferLockRequest) ProtoMessage() {}
+
+func (x *TransferLockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferLockRequest.ProtoReflect.Descriptor instead.
+func (*TransferLockRequest) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *TransferLockRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *TransferLockRequest) GetResource() string {
+	if x != nil {
+		return x.Resource
+	}
+	return ""
+}
+
+func (x *TransferLockRequest) GetFromLockToken() string {
+	if x != nil {
+		return x.FromLockToken
+	}
+	return ""
+}
+
+func (x *TransferLockRequest) GetLockToken() string {
+	if x != nil {
+		return x.LockToken
+	}
+	return ""
+}
+
+func (x *TransferLockRequest) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+func (x *TransferLockRequest) GetLease() *durationpb.Duration {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
+}
+
+func (x *TransferLockRequest) GetRollBack() bool {
+	if x != nil {
+		return x.RollBack
+	}
+	return false
+}
+
+type TransferLockResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*TransferLockResponse_Acquired
+	//	*TransferLockResponse_Lost
+	//	*TransferLockResponse_RolledBack
+	Outcome       isTransferLockResponse_Outcome `protobuf_oneof:"outcome"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferLockResponse) Reset() {
+	*x = TransferLockResponse{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferLockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferLockResponse) ProtoMessage() {}
+
+func (x *TransferLockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferLockResponse.ProtoReflect.Descriptor instead.
+func (*TransferLockResponse) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *TransferLockResponse) GetOutcome() isTransferLockResponse_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *TransferLockResponse) GetAcquired() *LockAcquired {
+	if x != nil {
+		if x, ok := x.Outcome.(*TransferLockResponse_Acquired); ok {
+			return x.Acquired
+		}
+	}
+	return nil
+}
+
+func (x *TransferLockResponse) GetLost() *Lost {
+	if x != nil {
+		if x, ok := x.Outcome.(*TransferLockResponse_Lost); ok {
+			return x.Lost
+		}
+	}
+	return nil
+}
+
+func (x *TransferLockResponse) GetRolledBack() *RolledBack {
+	if x != nil {
+		if x, ok := x.Outcome.(*TransferLockResponse_RolledBack); ok {
+			return x.RolledBack
+		}
+	}
+	return nil
+}
+
+type isTransferLockResponse_Outcome interface {
+	isTransferLockResponse_Outcome()
+}
+
+type TransferLockResponse_Acquired struct {
+	// The grant has a higher fencing token, and the same mode, max_holders, lock_delay and end of
+	// hold_at_least. A retry returns the same grant.
+	Acquired *LockAcquired `protobuf:"bytes,1,opt,name=acquired,proto3,oneof"`
+}
+
+type TransferLockResponse_Lost struct {
+	// from_lock_token does not hold the lock, or lock_token is spent.
+	Lost *Lost `protobuf:"bytes,2,opt,name=lost,proto3,oneof"`
+}
+
+type TransferLockResponse_RolledBack struct {
+	// The response to roll_back, also if there was nothing to roll back.
+	RolledBack *RolledBack `protobuf:"bytes,3,opt,name=rolled_back,json=rolledBack,proto3,oneof"`
+}
+
+func (*TransferLockResponse_Acquired) isTransferLockResponse_Outcome() {}
+
+func (*TransferLockResponse_Lost) isTransferLockResponse_Outcome() {}
+
+func (*TransferLockResponse_RolledBack) isTransferLockResponse_Outcome() {}
+
+type RolledBack struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RolledBack) Reset() {
+	*x = RolledBack{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RolledBack) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RolledBack) ProtoMessage() {}
+
+func (x *RolledBack) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RolledBack.ProtoReflect.Descriptor instead.
+func (*RolledBack) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{29}
+}
+
 type Renewed struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	LeaseLeft     *durationpb.Duration   `protobuf:"bytes,1,opt,name=lease_left,json=leaseLeft,proto3" json:"lease_left,omitempty"`
@@ -2576,7 +2829,7 @@ type Renewed struct {
 
 func (x *Renewed) Reset() {
 	*x = Renewed{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[27]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2588,7 +2841,7 @@ func (x *Renewed) String() string {
 func (*Renewed) ProtoMessage() {}
 
 func (x *Renewed) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[27]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2601,7 +2854,7 @@ func (x *Renewed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Renewed.ProtoReflect.Descriptor instead.
 func (*Renewed) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{27}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Renewed) GetLeaseLeft() *durationpb.Duration {
@@ -2632,7 +2885,7 @@ type Lost struct {
 
 func (x *Lost) Reset() {
 	*x = Lost{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[28]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2644,7 +2897,7 @@ func (x *Lost) String() string {
 func (*Lost) ProtoMessage() {}
 
 func (x *Lost) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[28]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2657,7 +2910,7 @@ func (x *Lost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lost.ProtoReflect.Descriptor instead.
 func (*Lost) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{28}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Lost) GetReason() LossReason {
@@ -2703,7 +2956,7 @@ type KeepAliveRequest struct {
 
 func (x *KeepAliveRequest) Reset() {
 	*x = KeepAliveRequest{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[29]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2715,7 +2968,7 @@ func (x *KeepAliveRequest) String() string {
 func (*KeepAliveRequest) ProtoMessage() {}
 
 func (x *KeepAliveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[29]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2728,7 +2981,7 @@ func (x *KeepAliveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAliveRequest.ProtoReflect.Descriptor instead.
 func (*KeepAliveRequest) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{29}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *KeepAliveRequest) GetRequestId() int64 {
@@ -2780,7 +3033,7 @@ type LeaseRef struct {
 
 func (x *LeaseRef) Reset() {
 	*x = LeaseRef{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[30]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2792,7 +3045,7 @@ func (x *LeaseRef) String() string {
 func (*LeaseRef) ProtoMessage() {}
 
 func (x *LeaseRef) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[30]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2805,7 +3058,7 @@ func (x *LeaseRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRef.ProtoReflect.Descriptor instead.
 func (*LeaseRef) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{30}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LeaseRef) GetTenant() string {
@@ -2866,7 +3119,7 @@ type LockRef struct {
 
 func (x *LockRef) Reset() {
 	*x = LockRef{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[31]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2878,7 +3131,7 @@ func (x *LockRef) String() string {
 func (*LockRef) ProtoMessage() {}
 
 func (x *LockRef) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[31]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2891,7 +3144,7 @@ func (x *LockRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRef.ProtoReflect.Descriptor instead.
 func (*LockRef) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{31}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *LockRef) GetResource() string {
@@ -2919,7 +3172,7 @@ type ClaimRef struct {
 
 func (x *ClaimRef) Reset() {
 	*x = ClaimRef{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[32]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3184,7 @@ func (x *ClaimRef) String() string {
 func (*ClaimRef) ProtoMessage() {}
 
 func (x *ClaimRef) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[32]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3197,7 @@ func (x *ClaimRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRef.ProtoReflect.Descriptor instead.
 func (*ClaimRef) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{32}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ClaimRef) GetScope() string {
@@ -2988,7 +3241,7 @@ type KeepAliveResponse struct {
 
 func (x *KeepAliveResponse) Reset() {
 	*x = KeepAliveResponse{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[33]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3000,7 +3253,7 @@ func (x *KeepAliveResponse) String() string {
 func (*KeepAliveResponse) ProtoMessage() {}
 
 func (x *KeepAliveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[33]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3013,7 +3266,7 @@ func (x *KeepAliveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAliveResponse.ProtoReflect.Descriptor instead.
 func (*KeepAliveResponse) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{33}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *KeepAliveResponse) GetRequestId() int64 {
@@ -3130,7 +3383,7 @@ type Unavailable struct {
 
 func (x *Unavailable) Reset() {
 	*x = Unavailable{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[34]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3142,7 +3395,7 @@ func (x *Unavailable) String() string {
 func (*Unavailable) ProtoMessage() {}
 
 func (x *Unavailable) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[34]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3155,7 +3408,7 @@ func (x *Unavailable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unavailable.ProtoReflect.Descriptor instead.
 func (*Unavailable) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{34}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Unavailable) GetRetryAfter() *durationpb.Duration {
@@ -3173,7 +3426,7 @@ type Draining struct {
 
 func (x *Draining) Reset() {
 	*x = Draining{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[35]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3185,7 +3438,7 @@ func (x *Draining) String() string {
 func (*Draining) ProtoMessage() {}
 
 func (x *Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[35]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3198,7 +3451,7 @@ func (x *Draining) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Draining.ProtoReflect.Descriptor instead.
 func (*Draining) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{35}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{38}
 }
 
 type PipelineRequest struct {
@@ -3228,7 +3481,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[36]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3240,7 +3493,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[36]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3253,7 +3506,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{36}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PipelineRequest) GetRequestId() int64 {
@@ -3425,7 +3678,7 @@ type CancelCall struct {
 
 func (x *CancelCall) Reset() {
 	*x = CancelCall{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[37]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3437,7 +3690,7 @@ func (x *CancelCall) String() string {
 func (*CancelCall) ProtoMessage() {}
 
 func (x *CancelCall) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[37]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3450,7 +3703,7 @@ func (x *CancelCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelCall.ProtoReflect.Descriptor instead.
 func (*CancelCall) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{37}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{40}
 }
 
 type PipelineResponse struct {
@@ -3473,7 +3726,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[38]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3485,7 +3738,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[38]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3498,7 +3751,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{38}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PipelineResponse) GetRequestId() int64 {
@@ -3660,7 +3913,7 @@ type CallError struct {
 
 func (x *CallError) Reset() {
 	*x = CallError{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[39]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +3925,7 @@ func (x *CallError) String() string {
 func (*CallError) ProtoMessage() {}
 
 func (x *CallError) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[39]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +3938,7 @@ func (x *CallError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallError.ProtoReflect.Descriptor instead.
 func (*CallError) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{39}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CallError) GetCode() int32 {
@@ -3739,7 +3992,7 @@ type InvalidFields struct {
 
 func (x *InvalidFields) Reset() {
 	*x = InvalidFields{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3751,7 +4004,7 @@ func (x *InvalidFields) String() string {
 func (*InvalidFields) ProtoMessage() {}
 
 func (x *InvalidFields) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3764,7 +4017,7 @@ func (x *InvalidFields) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidFields.ProtoReflect.Descriptor instead.
 func (*InvalidFields) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{40}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *InvalidFields) GetFields() []*InvalidField {
@@ -3786,7 +4039,7 @@ type InvalidField struct {
 
 func (x *InvalidField) Reset() {
 	*x = InvalidField{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3798,7 +4051,7 @@ func (x *InvalidField) String() string {
 func (*InvalidField) ProtoMessage() {}
 
 func (x *InvalidField) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3811,7 +4064,7 @@ func (x *InvalidField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidField.ProtoReflect.Descriptor instead.
 func (*InvalidField) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{41}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *InvalidField) GetField() string {
@@ -3843,7 +4096,7 @@ type WatchLockRequest struct {
 
 func (x *WatchLockRequest) Reset() {
 	*x = WatchLockRequest{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[42]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3855,7 +4108,7 @@ func (x *WatchLockRequest) String() string {
 func (*WatchLockRequest) ProtoMessage() {}
 
 func (x *WatchLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[42]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3868,7 +4121,7 @@ func (x *WatchLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchLockRequest.ProtoReflect.Descriptor instead.
 func (*WatchLockRequest) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{42}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *WatchLockRequest) GetTenant() string {
@@ -3909,7 +4162,7 @@ type WatchLockResponse struct {
 
 func (x *WatchLockResponse) Reset() {
 	*x = WatchLockResponse{}
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[43]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3921,7 +4174,7 @@ func (x *WatchLockResponse) String() string {
 func (*WatchLockResponse) ProtoMessage() {}
 
 func (x *WatchLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_claimlock_v1_coordination_proto_msgTypes[43]
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3934,7 +4187,7 @@ func (x *WatchLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchLockResponse.ProtoReflect.Descriptor instead.
 func (*WatchLockResponse) Descriptor() ([]byte, []int) {
-	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{43}
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *WatchLockResponse) GetHolder() *LockHolder {
@@ -4069,7 +4322,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\tabandoned\x18\x01 \x01(\v2\x17.claimlock.v1.AbandonedH\x00R\tabandoned\x12(\n" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
 	"\aoutcome\"\v\n" +
-	"\tAbandoned\"\xee\x03\n" +
+	"\tAbandoned\"\x91\x04\n" +
 	"\x12AcquireLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x1d\n" +
@@ -4085,7 +4338,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"lock_delay\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\tlockDelay\x12G\n" +
-	"\x12default_lock_delay\x18\v \x01(\v2\x19.google.protobuf.DurationR\x10defaultLockDelay\"\xb2\x01\n" +
+	"\x12default_lock_delay\x18\v \x01(\v2\x19.google.protobuf.DurationR\x10defaultLockDelay\x12!\n" +
+	"\fmonitor_wait\x18\f \x01(\bR\vmonitorWait\"\xb2\x01\n" +
 	"\x13AcquireLockResponse\x128\n" +
 	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12,\n" +
 	"\x04held\x18\x02 \x01(\v2\x16.claimlock.v1.LockHeldH\x00R\x04held\x12(\n" +
@@ -4137,7 +4391,24 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
 	"\aoutcome\">\n" +
 	"\bReleased\x122\n" +
-	"\afree_in\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06freeIn\"h\n" +
+	"\afree_in\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06freeIn\"\xf6\x01\n" +
+	"\x13TransferLockRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
+	"\bresource\x18\x02 \x01(\tR\bresource\x12&\n" +
+	"\x0ffrom_lock_token\x18\x03 \x01(\tR\rfromLockToken\x12\x1d\n" +
+	"\n" +
+	"lock_token\x18\x04 \x01(\tR\tlockToken\x12\x16\n" +
+	"\x06holder\x18\x05 \x01(\tR\x06holder\x12/\n" +
+	"\x05lease\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x12\x1b\n" +
+	"\troll_back\x18\a \x01(\bR\brollBack\"\xc2\x01\n" +
+	"\x14TransferLockResponse\x128\n" +
+	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12(\n" +
+	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lost\x12;\n" +
+	"\vrolled_back\x18\x03 \x01(\v2\x18.claimlock.v1.RolledBackH\x00R\n" +
+	"rolledBackB\t\n" +
+	"\aoutcome\"\f\n" +
+	"\n" +
+	"RolledBack\"h\n" +
 	"\aRenewed\x128\n" +
 	"\n" +
 	"lease_left\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\tleaseLeft\x12#\n" +
@@ -4257,7 +4528,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\bLockMode\x12\x19\n" +
 	"\x15LOCK_MODE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LOCK_MODE_EXCLUSIVE\x10\x01\x12\x14\n" +
-	"\x10LOCK_MODE_SHARED\x10\x02*\xc9\x01\n" +
+	"\x10LOCK_MODE_SHARED\x10\x02*\xe2\x01\n" +
 	"\n" +
 	"LossReason\x12\x1b\n" +
 	"\x17LOSS_REASON_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -4266,7 +4537,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\x14LOSS_REASON_RELEASED\x10\x03\x12\x16\n" +
 	"\x12LOSS_REASON_FORCED\x10\x04\x12\x19\n" +
 	"\x15LOSS_REASON_COMPLETED\x10\x05\x12\x1a\n" +
-	"\x16LOSS_REASON_LEASE_OVER\x10\x062\xa0\x06\n" +
+	"\x16LOSS_REASON_LEASE_OVER\x10\x06\x12\x17\n" +
+	"\x13LOSS_REASON_ADOPTED\x10\a2\xf7\x06\n" +
 	"\x13CoordinationService\x12@\n" +
 	"\x05Claim\x12\x1a.claimlock.v1.ClaimRequest\x1a\x1b.claimlock.v1.ClaimResponse\x12O\n" +
 	"\n" +
@@ -4275,7 +4547,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\aAbandon\x12\x1c.claimlock.v1.AbandonRequest\x1a\x1d.claimlock.v1.AbandonResponse\x12R\n" +
 	"\vAcquireLock\x12 .claimlock.v1.AcquireLockRequest\x1a!.claimlock.v1.AcquireLockResponse\x12L\n" +
 	"\tRenewLock\x12\x1e.claimlock.v1.RenewLockRequest\x1a\x1f.claimlock.v1.RenewLockResponse\x12R\n" +
-	"\vReleaseLock\x12 .claimlock.v1.ReleaseLockRequest\x1a!.claimlock.v1.ReleaseLockResponse\x12P\n" +
+	"\vReleaseLock\x12 .claimlock.v1.ReleaseLockRequest\x1a!.claimlock.v1.ReleaseLockResponse\x12U\n" +
+	"\fTransferLock\x12!.claimlock.v1.TransferLockRequest\x1a\".claimlock.v1.TransferLockResponse\x12P\n" +
 	"\tKeepAlive\x12\x1e.claimlock.v1.KeepAliveRequest\x1a\x1f.claimlock.v1.KeepAliveResponse(\x010\x01\x12M\n" +
 	"\bPipeline\x12\x1d.claimlock.v1.PipelineRequest\x1a\x1e.claimlock.v1.PipelineResponse(\x010\x01\x12L\n" +
 	"\tWatchLock\x12\x1e.claimlock.v1.WatchLockRequest\x1a\x1f.claimlock.v1.WatchLockResponseBf\n" +
@@ -4294,7 +4567,7 @@ func file_claimlock_v1_coordination_proto_rawDescGZIP() []byte {
 }
 
 var file_claimlock_v1_coordination_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_claimlock_v1_coordination_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_claimlock_v1_coordination_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_claimlock_v1_coordination_proto_goTypes = []any{
 	(LeaseOverPolicy)(0),          // 0: claimlock.v1.LeaseOverPolicy
 	(AbandonEffect)(0),            // 1: claimlock.v1.AbandonEffect
@@ -4327,140 +4600,149 @@ var file_claimlock_v1_coordination_proto_goTypes = []any{
 	(*ReleaseLockRequest)(nil),    // 28: claimlock.v1.ReleaseLockRequest
 	(*ReleaseLockResponse)(nil),   // 29: claimlock.v1.ReleaseLockResponse
 	(*Released)(nil),              // 30: claimlock.v1.Released
-	(*Renewed)(nil),               // 31: claimlock.v1.Renewed
-	(*Lost)(nil),                  // 32: claimlock.v1.Lost
-	(*KeepAliveRequest)(nil),      // 33: claimlock.v1.KeepAliveRequest
-	(*LeaseRef)(nil),              // 34: claimlock.v1.LeaseRef
-	(*LockRef)(nil),               // 35: claimlock.v1.LockRef
-	(*ClaimRef)(nil),              // 36: claimlock.v1.ClaimRef
-	(*KeepAliveResponse)(nil),     // 37: claimlock.v1.KeepAliveResponse
-	(*Unavailable)(nil),           // 38: claimlock.v1.Unavailable
-	(*Draining)(nil),              // 39: claimlock.v1.Draining
-	(*PipelineRequest)(nil),       // 40: claimlock.v1.PipelineRequest
-	(*CancelCall)(nil),            // 41: claimlock.v1.CancelCall
-	(*PipelineResponse)(nil),      // 42: claimlock.v1.PipelineResponse
-	(*CallError)(nil),             // 43: claimlock.v1.CallError
-	(*InvalidFields)(nil),         // 44: claimlock.v1.InvalidFields
-	(*InvalidField)(nil),          // 45: claimlock.v1.InvalidField
-	(*WatchLockRequest)(nil),      // 46: claimlock.v1.WatchLockRequest
-	(*WatchLockResponse)(nil),     // 47: claimlock.v1.WatchLockResponse
-	(*durationpb.Duration)(nil),   // 48: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 49: google.protobuf.Timestamp
+	(*TransferLockRequest)(nil),   // 31: claimlock.v1.TransferLockRequest
+	(*TransferLockResponse)(nil),  // 32: claimlock.v1.TransferLockResponse
+	(*RolledBack)(nil),            // 33: claimlock.v1.RolledBack
+	(*Renewed)(nil),               // 34: claimlock.v1.Renewed
+	(*Lost)(nil),                  // 35: claimlock.v1.Lost
+	(*KeepAliveRequest)(nil),      // 36: claimlock.v1.KeepAliveRequest
+	(*LeaseRef)(nil),              // 37: claimlock.v1.LeaseRef
+	(*LockRef)(nil),               // 38: claimlock.v1.LockRef
+	(*ClaimRef)(nil),              // 39: claimlock.v1.ClaimRef
+	(*KeepAliveResponse)(nil),     // 40: claimlock.v1.KeepAliveResponse
+	(*Unavailable)(nil),           // 41: claimlock.v1.Unavailable
+	(*Draining)(nil),              // 42: claimlock.v1.Draining
+	(*PipelineRequest)(nil),       // 43: claimlock.v1.PipelineRequest
+	(*CancelCall)(nil),            // 44: claimlock.v1.CancelCall
+	(*PipelineResponse)(nil),      // 45: claimlock.v1.PipelineResponse
+	(*CallError)(nil),             // 46: claimlock.v1.CallError
+	(*InvalidFields)(nil),         // 47: claimlock.v1.InvalidFields
+	(*InvalidField)(nil),          // 48: claimlock.v1.InvalidField
+	(*WatchLockRequest)(nil),      // 49: claimlock.v1.WatchLockRequest
+	(*WatchLockResponse)(nil),     // 50: claimlock.v1.WatchLockResponse
+	(*durationpb.Duration)(nil),   // 51: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 52: google.protobuf.Timestamp
 }
 var file_claimlock_v1_coordination_proto_depIdxs = []int32{
-	48, // 0: claimlock.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
-	48, // 1: claimlock.v1.ClaimRequest.retention:type_name -> google.protobuf.Duration
-	48, // 2: claimlock.v1.ClaimRequest.wait:type_name -> google.protobuf.Duration
-	0,  // 3: claimlock.v1.ClaimRequest.on_lease_over:type_name -> claimlock.v1.LeaseOverPolicy
-	6,  // 4: claimlock.v1.ClaimResponse.claimed:type_name -> claimlock.v1.Claimed
-	7,  // 5: claimlock.v1.ClaimResponse.in_flight:type_name -> claimlock.v1.InFlight
-	8,  // 6: claimlock.v1.ClaimResponse.replay:type_name -> claimlock.v1.Replay
-	9,  // 7: claimlock.v1.ClaimResponse.mismatch:type_name -> claimlock.v1.Mismatch
-	10, // 8: claimlock.v1.ClaimResponse.uncertain:type_name -> claimlock.v1.Uncertain
-	32, // 9: claimlock.v1.ClaimResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 10: claimlock.v1.Claimed.lease_left:type_name -> google.protobuf.Duration
-	48, // 11: claimlock.v1.InFlight.retry_after:type_name -> google.protobuf.Duration
-	48, // 12: claimlock.v1.InFlight.lease_left:type_name -> google.protobuf.Duration
-	49, // 13: claimlock.v1.InFlight.claimed_at:type_name -> google.protobuf.Timestamp
-	11, // 14: claimlock.v1.Replay.response:type_name -> claimlock.v1.StoredResponse
-	49, // 15: claimlock.v1.Replay.completed_at:type_name -> google.protobuf.Timestamp
-	48, // 16: claimlock.v1.Replay.retention_left:type_name -> google.protobuf.Duration
-	49, // 17: claimlock.v1.Uncertain.since:type_name -> google.protobuf.Timestamp
-	12, // 18: claimlock.v1.StoredResponse.headers:type_name -> claimlock.v1.Header
-	48, // 19: claimlock.v1.RenewClaimRequest.lease:type_name -> google.protobuf.Duration
-	31, // 20: claimlock.v1.RenewClaimResponse.renewed:type_name -> claimlock.v1.Renewed
-	32, // 21: claimlock.v1.RenewClaimResponse.lost:type_name -> claimlock.v1.Lost
-	11, // 22: claimlock.v1.CompleteRequest.response:type_name -> claimlock.v1.StoredResponse
-	48, // 23: claimlock.v1.CompleteRequest.retention:type_name -> google.protobuf.Duration
-	48, // 24: claimlock.v1.CompleteRequest.response_retention:type_name -> google.protobuf.Duration
-	17, // 25: claimlock.v1.CompleteResponse.completed:type_name -> claimlock.v1.Completed
-	32, // 26: claimlock.v1.CompleteResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 27: claimlock.v1.Completed.retention_left:type_name -> google.protobuf.Duration
-	1,  // 28: claimlock.v1.AbandonRequest.effect:type_name -> claimlock.v1.AbandonEffect
-	20, // 29: claimlock.v1.AbandonResponse.abandoned:type_name -> claimlock.v1.Abandoned
-	32, // 30: claimlock.v1.AbandonResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 31: claimlock.v1.AcquireLockRequest.lease:type_name -> google.protobuf.Duration
-	48, // 32: claimlock.v1.AcquireLockRequest.wait:type_name -> google.protobuf.Duration
-	2,  // 33: claimlock.v1.AcquireLockRequest.mode:type_name -> claimlock.v1.LockMode
-	48, // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
-	48, // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
-	48, // 36: claimlock.v1.AcquireLockRequest.default_lock_delay:type_name -> google.protobuf.Duration
-	23, // 37: claimlock.v1.AcquireLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
-	24, // 38: claimlock.v1.AcquireLockResponse.held:type_name -> claimlock.v1.LockHeld
-	32, // 39: claimlock.v1.AcquireLockResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 40: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
-	48, // 41: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
-	25, // 42: claimlock.v1.LockHeld.holders:type_name -> claimlock.v1.LockHolder
-	48, // 43: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
-	2,  // 44: claimlock.v1.LockHolder.mode:type_name -> claimlock.v1.LockMode
-	48, // 45: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
-	48, // 46: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
-	48, // 47: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
-	31, // 48: claimlock.v1.RenewLockResponse.renewed:type_name -> claimlock.v1.Renewed
-	32, // 49: claimlock.v1.RenewLockResponse.lost:type_name -> claimlock.v1.Lost
-	30, // 50: claimlock.v1.ReleaseLockResponse.released:type_name -> claimlock.v1.Released
-	32, // 51: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
-	48, // 52: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
-	48, // 53: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
-	3,  // 54: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
-	34, // 55: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
-	48, // 56: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
-	35, // 57: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
-	36, // 58: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
-	34, // 59: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
-	31, // 60: claimlock.v1.KeepAliveResponse.renewed:type_name -> claimlock.v1.Renewed
-	32, // 61: claimlock.v1.KeepAliveResponse.lost:type_name -> claimlock.v1.Lost
-	38, // 62: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
-	39, // 63: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
-	43, // 64: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
-	48, // 65: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
-	48, // 66: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
-	4,  // 67: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
-	13, // 68: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
-	15, // 69: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
-	18, // 70: claimlock.v1.PipelineRequest.abandon:type_name -> claimlock.v1.AbandonRequest
-	21, // 71: claimlock.v1.PipelineRequest.acquire_lock:type_name -> claimlock.v1.AcquireLockRequest
-	26, // 72: claimlock.v1.PipelineRequest.renew_lock:type_name -> claimlock.v1.RenewLockRequest
-	28, // 73: claimlock.v1.PipelineRequest.release_lock:type_name -> claimlock.v1.ReleaseLockRequest
-	41, // 74: claimlock.v1.PipelineRequest.cancel:type_name -> claimlock.v1.CancelCall
-	43, // 75: claimlock.v1.PipelineResponse.error:type_name -> claimlock.v1.CallError
-	5,  // 76: claimlock.v1.PipelineResponse.claim:type_name -> claimlock.v1.ClaimResponse
-	14, // 77: claimlock.v1.PipelineResponse.renew_claim:type_name -> claimlock.v1.RenewClaimResponse
-	16, // 78: claimlock.v1.PipelineResponse.complete:type_name -> claimlock.v1.CompleteResponse
-	19, // 79: claimlock.v1.PipelineResponse.abandon:type_name -> claimlock.v1.AbandonResponse
-	22, // 80: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
-	27, // 81: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
-	29, // 82: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
-	48, // 83: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
-	44, // 84: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
-	45, // 85: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
-	48, // 86: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
-	25, // 87: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
-	4,  // 88: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
-	13, // 89: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
-	15, // 90: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
-	18, // 91: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
-	21, // 92: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
-	26, // 93: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
-	28, // 94: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
-	33, // 95: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
-	40, // 96: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
-	46, // 97: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
-	5,  // 98: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
-	14, // 99: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
-	16, // 100: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
-	19, // 101: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
-	22, // 102: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
-	27, // 103: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
-	29, // 104: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
-	37, // 105: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
-	42, // 106: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
-	47, // 107: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
-	98, // [98:108] is the sub-list for method output_type
-	88, // [88:98] is the sub-list for method input_type
-	88, // [88:88] is the sub-list for extension type_name
-	88, // [88:88] is the sub-list for extension extendee
-	0,  // [0:88] is the sub-list for field type_name
+	51,  // 0: claimlock.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
+	51,  // 1: claimlock.v1.ClaimRequest.retention:type_name -> google.protobuf.Duration
+	51,  // 2: claimlock.v1.ClaimRequest.wait:type_name -> google.protobuf.Duration
+	0,   // 3: claimlock.v1.ClaimRequest.on_lease_over:type_name -> claimlock.v1.LeaseOverPolicy
+	6,   // 4: claimlock.v1.ClaimResponse.claimed:type_name -> claimlock.v1.Claimed
+	7,   // 5: claimlock.v1.ClaimResponse.in_flight:type_name -> claimlock.v1.InFlight
+	8,   // 6: claimlock.v1.ClaimResponse.replay:type_name -> claimlock.v1.Replay
+	9,   // 7: claimlock.v1.ClaimResponse.mismatch:type_name -> claimlock.v1.Mismatch
+	10,  // 8: claimlock.v1.ClaimResponse.uncertain:type_name -> claimlock.v1.Uncertain
+	35,  // 9: claimlock.v1.ClaimResponse.lost:type_name -> claimlock.v1.Lost
+	51,  // 10: claimlock.v1.Claimed.lease_left:type_name -> google.protobuf.Duration
+	51,  // 11: claimlock.v1.InFlight.retry_after:type_name -> google.protobuf.Duration
+	51,  // 12: claimlock.v1.InFlight.lease_left:type_name -> google.protobuf.Duration
+	52,  // 13: claimlock.v1.InFlight.claimed_at:type_name -> google.protobuf.Timestamp
+	11,  // 14: claimlock.v1.Replay.response:type_name -> claimlock.v1.StoredResponse
+	52,  // 15: claimlock.v1.Replay.completed_at:type_name -> google.protobuf.Timestamp
+	51,  // 16: claimlock.v1.Replay.retention_left:type_name -> google.protobuf.Duration
+	52,  // 17: claimlock.v1.Uncertain.since:type_name -> google.protobuf.Timestamp
+	12,  // 18: claimlock.v1.StoredResponse.headers:type_name -> claimlock.v1.Header
+	51,  // 19: claimlock.v1.RenewClaimRequest.lease:type_name -> google.protobuf.Duration
+	34,  // 20: claimlock.v1.RenewClaimResponse.renewed:type_name -> claimlock.v1.Renewed
+	35,  // 21: claimlock.v1.RenewClaimResponse.lost:type_name -> claimlock.v1.Lost
+	11,  // 22: claimlock.v1.CompleteRequest.response:type_name -> claimlock.v1.StoredResponse
+	51,  // 23: claimlock.v1.CompleteRequest.retention:type_name -> google.protobuf.Duration
+	51,  // 24: claimlock.v1.CompleteRequest.response_retention:type_name -> google.protobuf.Duration
+	17,  // 25: claimlock.v1.CompleteResponse.completed:type_name -> claimlock.v1.Completed
+	35,  // 26: claimlock.v1.CompleteResponse.lost:type_name -> claimlock.v1.Lost
+	51,  // 27: claimlock.v1.Completed.retention_left:type_name -> google.protobuf.Duration
+	1,   // 28: claimlock.v1.AbandonRequest.effect:type_name -> claimlock.v1.AbandonEffect
+	20,  // 29: claimlock.v1.AbandonResponse.abandoned:type_name -> claimlock.v1.Abandoned
+	35,  // 30: claimlock.v1.AbandonResponse.lost:type_name -> claimlock.v1.Lost
+	51,  // 31: claimlock.v1.AcquireLockRequest.lease:type_name -> google.protobuf.Duration
+	51,  // 32: claimlock.v1.AcquireLockRequest.wait:type_name -> google.protobuf.Duration
+	2,   // 33: claimlock.v1.AcquireLockRequest.mode:type_name -> claimlock.v1.LockMode
+	51,  // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
+	51,  // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
+	51,  // 36: claimlock.v1.AcquireLockRequest.default_lock_delay:type_name -> google.protobuf.Duration
+	23,  // 37: claimlock.v1.AcquireLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
+	24,  // 38: claimlock.v1.AcquireLockResponse.held:type_name -> claimlock.v1.LockHeld
+	35,  // 39: claimlock.v1.AcquireLockResponse.lost:type_name -> claimlock.v1.Lost
+	51,  // 40: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
+	51,  // 41: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
+	25,  // 42: claimlock.v1.LockHeld.holders:type_name -> claimlock.v1.LockHolder
+	51,  // 43: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
+	2,   // 44: claimlock.v1.LockHolder.mode:type_name -> claimlock.v1.LockMode
+	51,  // 45: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
+	51,  // 46: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
+	51,  // 47: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
+	34,  // 48: claimlock.v1.RenewLockResponse.renewed:type_name -> claimlock.v1.Renewed
+	35,  // 49: claimlock.v1.RenewLockResponse.lost:type_name -> claimlock.v1.Lost
+	30,  // 50: claimlock.v1.ReleaseLockResponse.released:type_name -> claimlock.v1.Released
+	35,  // 51: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
+	51,  // 52: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
+	51,  // 53: claimlock.v1.TransferLockRequest.lease:type_name -> google.protobuf.Duration
+	23,  // 54: claimlock.v1.TransferLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
+	35,  // 55: claimlock.v1.TransferLockResponse.lost:type_name -> claimlock.v1.Lost
+	33,  // 56: claimlock.v1.TransferLockResponse.rolled_back:type_name -> claimlock.v1.RolledBack
+	51,  // 57: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
+	3,   // 58: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
+	37,  // 59: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
+	51,  // 60: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
+	38,  // 61: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
+	39,  // 62: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
+	37,  // 63: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
+	34,  // 64: claimlock.v1.KeepAliveResponse.renewed:type_name -> claimlock.v1.Renewed
+	35,  // 65: claimlock.v1.KeepAliveResponse.lost:type_name -> claimlock.v1.Lost
+	41,  // 66: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
+	42,  // 67: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
+	46,  // 68: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
+	51,  // 69: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
+	51,  // 70: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
+	4,   // 71: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
+	13,  // 72: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
+	15,  // 73: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
+	18,  // 74: claimlock.v1.PipelineRequest.abandon:type_name -> claimlock.v1.AbandonRequest
+	21,  // 75: claimlock.v1.PipelineRequest.acquire_lock:type_name -> claimlock.v1.AcquireLockRequest
+	26,  // 76: claimlock.v1.PipelineRequest.renew_lock:type_name -> claimlock.v1.RenewLockRequest
+	28,  // 77: claimlock.v1.PipelineRequest.release_lock:type_name -> claimlock.v1.ReleaseLockRequest
+	44,  // 78: claimlock.v1.PipelineRequest.cancel:type_name -> claimlock.v1.CancelCall
+	46,  // 79: claimlock.v1.PipelineResponse.error:type_name -> claimlock.v1.CallError
+	5,   // 80: claimlock.v1.PipelineResponse.claim:type_name -> claimlock.v1.ClaimResponse
+	14,  // 81: claimlock.v1.PipelineResponse.renew_claim:type_name -> claimlock.v1.RenewClaimResponse
+	16,  // 82: claimlock.v1.PipelineResponse.complete:type_name -> claimlock.v1.CompleteResponse
+	19,  // 83: claimlock.v1.PipelineResponse.abandon:type_name -> claimlock.v1.AbandonResponse
+	22,  // 84: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
+	27,  // 85: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
+	29,  // 86: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
+	51,  // 87: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
+	47,  // 88: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
+	48,  // 89: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
+	51,  // 90: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
+	25,  // 91: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
+	4,   // 92: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
+	13,  // 93: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
+	15,  // 94: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
+	18,  // 95: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
+	21,  // 96: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
+	26,  // 97: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
+	28,  // 98: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
+	31,  // 99: claimlock.v1.CoordinationService.TransferLock:input_type -> claimlock.v1.TransferLockRequest
+	36,  // 100: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
+	43,  // 101: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
+	49,  // 102: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
+	5,   // 103: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
+	14,  // 104: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
+	16,  // 105: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
+	19,  // 106: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
+	22,  // 107: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
+	27,  // 108: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
+	29,  // 109: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
+	32,  // 110: claimlock.v1.CoordinationService.TransferLock:output_type -> claimlock.v1.TransferLockResponse
+	40,  // 111: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
+	45,  // 112: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
+	50,  // 113: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
+	103, // [103:114] is the sub-list for method output_type
+	92,  // [92:103] is the sub-list for method input_type
+	92,  // [92:92] is the sub-list for extension type_name
+	92,  // [92:92] is the sub-list for extension extendee
+	0,   // [0:92] is the sub-list for field type_name
 }
 
 func init() { file_claimlock_v1_coordination_proto_init() }
@@ -4511,19 +4793,24 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*ReleaseLockResponse_Released)(nil),
 		(*ReleaseLockResponse_Lost)(nil),
 	}
-	file_claimlock_v1_coordination_proto_msgTypes[28].OneofWrappers = []any{}
-	file_claimlock_v1_coordination_proto_msgTypes[30].OneofWrappers = []any{
+	file_claimlock_v1_coordination_proto_msgTypes[28].OneofWrappers = []any{
+		(*TransferLockResponse_Acquired)(nil),
+		(*TransferLockResponse_Lost)(nil),
+		(*TransferLockResponse_RolledBack)(nil),
+	}
+	file_claimlock_v1_coordination_proto_msgTypes[31].OneofWrappers = []any{}
+	file_claimlock_v1_coordination_proto_msgTypes[33].OneofWrappers = []any{
 		(*LeaseRef_Lock)(nil),
 		(*LeaseRef_Claim)(nil),
 	}
-	file_claimlock_v1_coordination_proto_msgTypes[33].OneofWrappers = []any{
+	file_claimlock_v1_coordination_proto_msgTypes[36].OneofWrappers = []any{
 		(*KeepAliveResponse_Renewed)(nil),
 		(*KeepAliveResponse_Lost)(nil),
 		(*KeepAliveResponse_Unavailable)(nil),
 		(*KeepAliveResponse_Draining)(nil),
 		(*KeepAliveResponse_Error)(nil),
 	}
-	file_claimlock_v1_coordination_proto_msgTypes[36].OneofWrappers = []any{
+	file_claimlock_v1_coordination_proto_msgTypes[39].OneofWrappers = []any{
 		(*PipelineRequest_Claim)(nil),
 		(*PipelineRequest_RenewClaim)(nil),
 		(*PipelineRequest_Complete)(nil),
@@ -4533,7 +4820,7 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*PipelineRequest_ReleaseLock)(nil),
 		(*PipelineRequest_Cancel)(nil),
 	}
-	file_claimlock_v1_coordination_proto_msgTypes[38].OneofWrappers = []any{
+	file_claimlock_v1_coordination_proto_msgTypes[41].OneofWrappers = []any{
 		(*PipelineResponse_Error)(nil),
 		(*PipelineResponse_Claim)(nil),
 		(*PipelineResponse_RenewClaim)(nil),
@@ -4543,15 +4830,15 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*PipelineResponse_RenewLock)(nil),
 		(*PipelineResponse_ReleaseLock)(nil),
 	}
-	file_claimlock_v1_coordination_proto_msgTypes[39].OneofWrappers = []any{}
-	file_claimlock_v1_coordination_proto_msgTypes[43].OneofWrappers = []any{}
+	file_claimlock_v1_coordination_proto_msgTypes[42].OneofWrappers = []any{}
+	file_claimlock_v1_coordination_proto_msgTypes[46].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_claimlock_v1_coordination_proto_rawDesc), len(file_claimlock_v1_coordination_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   44,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -77,8 +77,8 @@ type CoordinationServiceClient interface {
 	// Renews many leases over one stream per process, and notifies the client when one is lost.
 	// Unless end_on_close is set, leases outlive the stream, so the client can reconnect and resume.
 	KeepAlive(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[KeepAliveRequest, KeepAliveResponse], error)
-	// Multiplexes the unary RPCs above over one stream, which is much cheaper for clients with
-	// hundreds of requests in flight. Responses can arrive in any order.
+	// Multiplexes the unary RPCs above, except TransferLock, over one stream, which is much cheaper
+	// for clients with hundreds of requests in flight. Responses can arrive in any order.
 	Pipeline(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PipelineRequest, PipelineResponse], error)
 }
 
@@ -233,8 +233,8 @@ type CoordinationServiceServer interface {
 	// Renews many leases over one stream per process, and notifies the client when one is lost.
 	// Unless end_on_close is set, leases outlive the stream, so the client can reconnect and resume.
 	KeepAlive(grpc.BidiStreamingServer[KeepAliveRequest, KeepAliveResponse]) error
-	// Multiplexes the unary RPCs above over one stream, which is much cheaper for clients with
-	// hundreds of requests in flight. Responses can arrive in any order.
+	// Multiplexes the unary RPCs above, except TransferLock, over one stream, which is much cheaper
+	// for clients with hundreds of requests in flight. Responses can arrive in any order.
 	Pipeline(grpc.BidiStreamingServer[PipelineRequest, PipelineResponse]) error
 	mustEmbedUnimplementedCoordinationServiceServer()
 }

@@ -133,7 +133,8 @@ func (d *driver) run(ctx context.Context, cmd command) (any, error) {
 func (d *driver) lock(ctx context.Context, cmd command) (*claimlock.Lock, error) {
 	switch cmd.Do {
 	case "adopt":
-		return d.client.AdoptLock(ctx, cmd.Ticket)
+		options := claimlock.AdoptOptions{Holder: cmd.Holder, Lease: cmd.LeaseMs.duration(), Renew: cmd.Renew != nil && *cmd.Renew}
+		return d.client.AdoptLockWith(ctx, cmd.Ticket, options)
 	case "tryLock":
 		return d.client.TryLock(ctx, cmd.Resource, cmd.lockOptions())
 	}

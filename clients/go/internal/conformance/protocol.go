@@ -48,7 +48,7 @@ type command struct {
 	HoldAtLeastMs, TimeoutMs, GraceMs                 millis
 	LockDelayMs                                       delay
 	MaxHolders                                        int32
-	KeepCheckpoint, EndOnClose                        bool
+	KeepCheckpoint, EndOnClose, Standby               bool
 	Response                                          *response
 	Resources                                         []command
 	Scope, Request                                    json.RawMessage
@@ -77,7 +77,7 @@ func (c command) lockOptions() claimlock.LockOptions {
 		Token: c.Token, Holder: c.Holder, Shared: c.Mode == "SHARED", MaxHolders: c.MaxHolders, EndOnClose: c.EndOnClose,
 		Lease: c.LeaseMs.duration(), Wait: c.WaitMs.duration(),
 		HoldAtLeast: c.HoldAtLeastMs.duration(), LockDelay: c.LockDelayMs.Duration,
-		FixedLease: c.Renew != nil && !*c.Renew,
+		FixedLease: c.Renew != nil && !*c.Renew, Standby: c.Standby,
 	}
 }
 

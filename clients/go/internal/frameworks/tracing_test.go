@@ -118,7 +118,8 @@ func TestLossesAreInTheHoldersTrace(t *testing.T) {
 		reason  string
 	}{
 		"released":       {short, func(string) {}, false, ""},
-		"fixed":          {fixed, func(string) {}, true, ""},
+		"throttle":       {fixed, func(string) {}, true, ""},
+		"overrun":        {fixed, func(string) {}, true, "unconfirmed"},
 		"notified":       {claimlock.LockOptions{}, force, true, "forced"},
 		"release-failed": {claimlock.LockOptions{Lease: time.Minute, FixedLease: true}, force, false, "forced"},
 		"paused":         {short, pause, true, "unconfirmed"},
@@ -129,8 +130,10 @@ func TestLossesAreInTheHoldersTrace(t *testing.T) {
 			<-lock.Context().Done()
 		}
 		_ = server.Process.Signal(syscall.SIGCONT)
-		_, _ = lock.Release(t.Context())
-		_, _ = lock.Release(t.Context())
+		if name != "throttle" {
+			_, _ = lock.Release(t.Context())
+			_, _ = lock.Release(t.Context())
+		}
 		time.Sleep(200 * time.Millisecond) // The span is recorded in the background.
 
 		var got, want []string
