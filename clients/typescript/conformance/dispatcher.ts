@@ -137,7 +137,9 @@ export class Dispatcher {
         return unlessLost(async () => ({ ticket: (this.#lockOf(command) as FixedLock).handOver() }));
       case "adopt":
         return unlessLost(async () => {
-          const lock = await this.#client.adoptLock(String(command.ticket), { signal });
+          const { holder, lease, timeout } = lockOf(command);
+          const options = { holder, lease, renew: command.renew === true, timeout, signal };
+          const lock = await this.#client.adoptLock(String(command.ticket), options);
           return this.#acquired(command, lock);
         });
       case "finish":

@@ -33,6 +33,7 @@ export function lockOf(command: Json): LockOptions {
     holdAtLeast: number(command.holdAtLeastMs),
     lockDelay: number(command.lockDelayMs),
     renew: command.renew !== false,
+    standby: command.standby === true,
     ...grantOptions(command),
     // Cases do not wait by default.
     wait: number(command.waitMs) ?? 0,

@@ -37,11 +37,11 @@ import { resolveSettings, type Settings, settingsFromEnv } from "./settings.js";
 import { RpcClient } from "./transport/rpc-client.js";
 import { checkLockOptions } from "./transport/wire.js";
 import type {
+  AdoptOptions,
   Attempt,
   CallOptions,
   Claim,
   ClaimRequest,
-  FixedLock,
   IdempotentRequest,
   IdempotentResult,
   Leader,
@@ -161,13 +161,14 @@ export class Claimlock implements AsyncDisposable {
   }
 
   /**
-   * Takes over the lock of a ticket from {@link FixedLock.handOver}, and renews it. Every caller with the ticket
-   * succeeds, so deduplicate the message that carries it first.
+   * Takes over the lock of a ticket from {@link FixedLock.handOver}, with a new token and a higher fencing token. Its
+   * lease is fixed, unless `renew` is true.
    *
-   * @throws LeaseLost if the lock has expired or was released.
-   * @throws ClaimlockError if the ticket is malformed or the request fails. The lock is not released.
+   * @throws LeaseLost if the ticket no longer holds the lock, with the reason `ADOPTED` if another caller was first.
+   * @throws ClaimlockError if the ticket is malformed or the request fails. An undelivered transfer is rolled back in
+   *   the background, so that the ticket can be adopted again.
    */
-  adoptLock(ticket: string, options: CallOptions = {}): Promise<FixedLock> {
+  adoptLock<Renew extends boolean = false>(ticket: string, options: AdoptOptions<Renew> = {}): Promise<LockFor<Renew>> {
     return adopt(this.#context, ticket, options);
   }
 

@@ -29,7 +29,7 @@ export async function lead<T>(context: Context, name: string, work: LeaderWork<T
   const { holder, lease = 15_000, lockDelay, endOnClose, grace = 30_000, signal } = options;
   toWire(grace === Infinity ? 0 : grace, "grace");
   const report = reporter(name, options);
-  const request = { holder, lease, lockDelay, endOnClose, wait: Infinity };
+  const request = { holder, lease, lockDelay, endOnClose, wait: Infinity, standby: true };
   const campaign = (stop: AbortSignal) => acquire(context, name, { ...request, signal: stop }, { onOutage: report });
   for (let failures = 0; ; failures += 1) {
     const lock = await attempt(context, signal, report, campaign);

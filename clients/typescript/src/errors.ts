@@ -107,6 +107,7 @@ export class Cancelled extends ClaimlockError {
  * - `NOT_FOUND`: the server has no record of it. It expired some time ago or never existed.
  * - `TAKEN_OVER`: it has since been granted to another holder.
  * - `RELEASED`: it was released or abandoned with this token, or this handle was handed over.
+ * - `ADOPTED`: another caller adopted the lock's ticket.
  * - `FORCED`: an operator revoked it.
  * - `COMPLETED`: the claim is completed.
  * - `LEASE_OVER`: the server reported that the lease expired.
@@ -115,7 +116,15 @@ export class Cancelled extends ClaimlockError {
  * - `UNKNOWN`: a reason that this client version does not recognise.
  */
 export type LossReason =
-  "NOT_FOUND" | "TAKEN_OVER" | "RELEASED" | "FORCED" | "COMPLETED" | "LEASE_OVER" | "NOT_RENEWED" | "UNKNOWN";
+  | "NOT_FOUND"
+  | "TAKEN_OVER"
+  | "RELEASED"
+  | "ADOPTED"
+  | "FORCED"
+  | "COMPLETED"
+  | "LEASE_OVER"
+  | "NOT_RENEWED"
+  | "UNKNOWN";
 
 /** A claim or lock is no longer held. Stop the work: another holder may be running it. */
 export class LeaseLost extends ClaimlockError {

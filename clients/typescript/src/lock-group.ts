@@ -252,6 +252,7 @@ export class LockGroup implements FixedLockGroup {
   /** Makes a call for each lock, unless the group is lost. Waits for all of them, and prefers to throw a loss. */
   async #callAll(call: (lock: AcquiredLock) => Promise<unknown>): Promise<void> {
     if (this.loss !== undefined) {
+      this.#locks.forEach((lock) => void lock.grant.renewer.recordExpiry());
       throw this.loss;
     }
     const errors: unknown[] = [];

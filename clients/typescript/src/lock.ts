@@ -2,15 +2,15 @@ import { create } from "@bufbuild/protobuf";
 import { type Context, detachLease, timeLeft, untilClosed } from "./context.js";
 import { fence, type LockGrant } from "./effects/fence.js";
 import type { Database, TransactionOptions } from "./effects/types.js";
-import { LeaseLost, LockHeld } from "./errors.js";
+import { ClaimlockError, LeaseLost, LockHeld } from "./errors.js";
 import {
   CoordinationService,
   type LockAcquired,
-  LockAcquiredSchema,
   LockMode,
   ReleaseLockRequestSchema,
   RenewLockRequestSchema,
   type RenewLockResponse,
+  type TransferLockRequest,
   type AcquireLockRequest as WireAcquireLockRequest,
   type LockHeld as WireLockHeld,
 } from "./gen/claimlock/v1/coordination_pb.js";
@@ -20,15 +20,15 @@ import { LeaseRenewer, type LeaseTerms, type Renewal } from "./lease/renewer.js"
 import { newToken } from "./lease/tokens.js";
 import { formatTicket, parseTicket } from "./lock-ticket.js";
 import { toLeaseLost, unknownOutcome } from "./transport/failure.js";
-import type { RpcOptions } from "./transport/rpc-client.js";
+import { copyError, type RpcOptions } from "./transport/rpc-client.js";
 import { lockHolder, lockName, lockRequest } from "./transport/wire.js";
-import type { CallOptions, FixedLock, LockOptions } from "./types.js";
+import type { AdoptOptions, CallOptions, FixedLock, LockOptions } from "./types.js";
 import { CALL_OPTIONS, checkOptions } from "./util/check-options.js";
 import { invalid } from "./util/invalid-argument.js";
 import { onAbort, withAnySignal } from "./util/signals.js";
 import { fromWire, now, toWire } from "./util/time.js";
 
-const { acquireLock, renewLock, releaseLock } = CoordinationService.method;
+const { acquireLock, renewLock, releaseLock, transferLock } = CoordinationService.method;
 
 type RequestOptions = Pick<RpcOptions, "onOutage" | "isSpeculative">;
 
@@ -76,23 +76,64 @@ export function checkFixed({ renew, lease, endOnClose }: LockOptions): boolean {
   return renew === false;
 }
 
-/** Adopts a lock by renewing it. AcquireLock could grant an expired lock anew. */
-export async function adopt(context: Context, ticket: string, options: CallOptions): Promise<AcquiredLock> {
-  checkOptions("adoptLock", options, CALL_OPTIONS);
-  const { rpc } = context;
+/** Transfers a ticket's lock to a new token. If that fails, it is rolled back, because a release would free it. */
+export async function adopt(context: Context, ticket: string, options: AdoptOptions): Promise<AcquiredLock> {
+  checkOptions("adoptLock", options, ["holder", "lease", "renew", ...CALL_OPTIONS]);
+  const { rpc, background } = context;
   const { tenant, resource, token, mode, lease } = parseTicket(ticket);
-  const message = lockRequest(resource, { mode, lease, renew: false }, tenant || rpc.settings.tenant, token);
-  const sent = now();
-  const request = create(RenewLockRequestSchema, { ...nameOf(message), lease: message.lease });
-  const { outcome } = await rpc.call(renewLock, request, options);
-  if (outcome.case !== "renewed") {
-    throw outcome.case === "lost" ? toLeaseLost(outcome.value, describeLock(resource)) : unknownOutcome("RenewLock");
+  // Even a renewed lock keeps the ticket's lock delay, so it must not get the default one.
+  const terms = { mode, holder: options.holder, lease: options.lease ?? lease, renew: false };
+  const message = lockRequest(resource, terms, tenant || rpc.settings.tenant, newToken());
+  const transfer = { ...nameOf(message), fromLockToken: token, holder: message.holder, lease: message.lease };
+  const request = create(transferLock.input, transfer);
+  const adopted = await untilClosed(context, options.signal, (signal) =>
+    requestWithRollback(
+      background,
+      true,
+      () => requestTransfer(context, request, message, { ...options, signal }),
+      () => rpc.call(transferLock, { ...request, rollBack: true }),
+    ),
+  );
+  if (adopted instanceof LeaseLost) {
+    throw adopted;
   }
-  const { leaseLeft, fencingToken } = outcome.value;
-  const granted = create(LockAcquiredSchema, { ...nameOf(message), leaseLeft, fencingToken, alreadyHeld: true });
-  const lock = new AcquiredLock(context, resource, message, { renew: false }, granted, sent);
-  lock.signal.throwIfAborted();
-  return lock;
+  return adopted;
+}
+
+/** Returns a loss that the server reports, which needs no rollback. */
+async function requestTransfer(
+  context: Context,
+  request: TransferLockRequest,
+  message: WireAcquireLockRequest,
+  { timeout, signal, renew }: AdoptOptions,
+): Promise<AcquiredLock | LeaseLost> {
+  const label = describeLock(request.resource);
+  for (let first: LockAcquired | undefined; ;) {
+    const sent = now();
+    const call = context.rpc.call(transferLock, request, { timeout, signal }).catch(explainOldServer);
+    const { outcome } = await afterGrant(first, call);
+    if (outcome.case === "lost") {
+      return toLeaseLost(outcome.value, label);
+    } else if (outcome.case !== "acquired") {
+      throw unknownOutcome("TransferLock");
+    }
+    const { leaseLeft } = outcome.value;
+    if (first === undefined && isStale(sent, 0, fromWire(leaseLeft))) {
+      first = outcome.value;
+    } else if (now() - sent >= fromWire(leaseLeft)) {
+      throw new LeaseLost("NOT_RENEWED", `${label} expired before its adoption was confirmed`);
+    } else {
+      const granted = { ...(first ?? outcome.value), leaseLeft };
+      return new AcquiredLock(context, request.resource, message, { renew: renew === true }, granted, sent);
+    }
+  }
+}
+
+function explainOldServer(error: unknown): never {
+  if (error instanceof ClaimlockError && error.kind === "UNIMPLEMENTED") {
+    throw copyError(error, { message: `adopting a lock needs a server upgraded to 0.8.0: ${error.message}` });
+  }
+  throw error;
 }
 
 async function requestLock(
@@ -335,6 +376,7 @@ export class AcquiredLock implements FixedLock {
     if (this.loss !== undefined) {
       // The work may still be running, and a release would skip the lock delay.
       this.leave();
+      this.#renewer.recordExpiry();
       throw this.loss;
     }
     try {

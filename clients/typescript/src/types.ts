@@ -283,6 +283,16 @@ export interface LockOptions<Renew extends boolean = boolean> extends GrantOptio
    * with `endOnClose`, and 0 for a fixed lease. A lock quorum may reduce the default.
    */
   lockDelay?: number | undefined;
+  /** Marks a wait that is meant to be long, so that it raises no alert for a stuck holder. A fixed lease implies it. */
+  standby?: boolean | undefined;
+}
+
+/** Options for `Claimlock.adoptLock`. */
+export interface AdoptOptions<Renew extends boolean = boolean> extends CallOptions, Pick<LockOptions, "holder"> {
+  /** The lease in milliseconds. Default: the ticket's. */
+  lease?: number | undefined;
+  /** `true` renews the lock until it is released or left. Default: false, for a {@link FixedLock}. */
+  renew?: Renew | undefined;
 }
 
 /** Options for acquiring a lock without waiting. */

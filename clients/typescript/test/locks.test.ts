@@ -46,7 +46,10 @@ describe("locks", () => {
       lock.handOver(),
     );
     await using adopted = await other.adoptLock(ticket);
-    await other.adoptLock(adopted.handOver()).then((next) => next.leave());
+    const renewed = await other.adoptLock(adopted.handOver(), { renew: true });
+    // @ts-expect-error Only a fixed lock can be handed over.
+    assert.throws(() => renewed.handOver(), { kind: "INVALID" });
+    renewed.leave();
     await adopted.release();
     await assert.rejects(adopted.renew(), { reason: "RELEASED" });
     assert.equal(await client.tryLock(adopted.resource), undefined);

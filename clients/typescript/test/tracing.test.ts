@@ -78,6 +78,8 @@ test("a loss is recorded once, in the holder's trace", async (t) => {
   const cases: [reason: string | undefined, renew: boolean, end: (lock: HeldLock) => Promise<unknown>][] = [
     [undefined, true, (lock) => lock.release().then(() => lock.release())],
     [undefined, false, expire],
+    ["unconfirmed", false, (lock) => expire(lock).then(() => errorOf(lock.release()))],
+    ["unconfirmed", false, (lock) => expire(lock).then(() => errorOf(lock[Symbol.asyncDispose]()))],
     [undefined, true, (lock) => Promise.all([breakTracer(), revoke(lock), expire(lock)])],
     ["released", true, (lock) => Promise.all([revoke(lock), expire(lock)]).then(() => lock.release())],
     ["lease_over", true, (lock) => Promise.all([lock.leave(), pause(1200)]).then(() => errorOf(lock.release()))],

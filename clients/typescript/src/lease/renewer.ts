@@ -45,6 +45,8 @@ export class LeaseRenewer {
   #renewing: AbortController | undefined;
   /** Set while the lease is considered lost. A claim can recover. */
   #loss: LeaseLost | undefined;
+  /** The loss, if it was an expiry on the local clock. */
+  #expiry: LeaseLost | undefined;
   /** When the stream of an `endOnClose` lease broke. Cleared by a later renewal. */
   #disconnectedAt: number | undefined;
   /** The async context of the call that was granted the lease. A loss is usually found outside it. */
@@ -119,6 +121,7 @@ export class LeaseRenewer {
     if (this.loss === undefined && this.stopped.aborted) {
       return new LeaseLost("RELEASED", `${this.#terms.label} is no longer held by this process`);
     }
+    this.recordExpiry();
     return this.#loss;
   }
 
@@ -214,9 +217,16 @@ export class LeaseRenewer {
       this.stop();
     }
     this.#holder.runInAsyncScope(() => this.#lost.abort(this.#loss));
-    // A fixed lease is meant to expire, unless work is running under it.
+    this.#expiry = this.#loss;
     if (this.#timerOptions.keepsAlive) {
-      this.record(this.#loss);
+      this.recordExpiry();
+    }
+  }
+
+  /** A fixed lease is meant to expire, so that counts as a loss only during its work, or if it is used afterwards. */
+  recordExpiry(): void {
+    if (this.#expiry !== undefined) {
+      this.record(this.#expiry);
     }
   }
 

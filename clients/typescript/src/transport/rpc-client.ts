@@ -107,7 +107,8 @@ export class RpcClient {
     const waitsUntil = started + waits;
     const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0, started, isGranted ? 0 : waitEnd);
     const isWatch = method.name === "WatchLock";
-    const pipeline = isWatch || !keepsAlive || laneOf(method) === "renewals" ? undefined : this.#pipeline;
+    const isUnaryOnly = isWatch || method.name === "TransferLock";
+    const pipeline = isUnaryOnly || !keepsAlive || laneOf(method) === "renewals" ? undefined : this.#pipeline;
     const acquires = !isWatch && "wait" in method.input.field;
     let reportedAt = started;
     const isNewWork = acquires && waits === 0 && waitEnd === undefined && !isGranted && !isSpeculative;

@@ -23,7 +23,7 @@ import { fromWire, toWire } from "../util/time.js";
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
 const GRANT_OPTIONS = ["token", "holder", "lease", "wait", "endOnClose", ...CALL_OPTIONS];
-const LOCK_OPTIONS = [...GRANT_OPTIONS, "mode", "maxHolders", "holdAtLeast", "lockDelay", "renew"];
+const LOCK_OPTIONS = [...GRANT_OPTIONS, "mode", "maxHolders", "holdAtLeast", "lockDelay", "renew", "standby"];
 const CLAIM_OPTIONS = [
   ...["key", "scope", "operation", "json", "jsonBody", "body", "fingerprint"],
   ...["retention", "responseRetention", "onLeaseOver", ...GRANT_OPTIONS],
@@ -97,6 +97,7 @@ export function lockRequest(
     holdAtLeast: toWire(options.holdAtLeast, "holdAtLeast"),
     lockDelay: toWire(options.lockDelay, "lockDelay"),
     defaultLockDelay: hasDefaultDelay ? toWire(defaultDelay, "lockDelay") : undefined,
+    monitorWait: !options.standby && options.renew !== false,
   });
 }
 

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file claimlock/v1/admin.proto.
  */
 export const file_claimlock_v1_admin: GenFile = /*@__PURE__*/
-  fileDesc("ChhjbGFpbWxvY2svdjEvYWRtaW4ucHJvdG8SDGNsYWltbG9jay52MSLeBAoJQ2xhaW1JbmZvEg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSEQoJb3BlcmF0aW9uGAQgASgJEicKBXN0YXRlGAUgASgOMhguY2xhaW1sb2NrLnYxLkNsYWltU3RhdGUSDwoHYXR0ZW1wdBgGIAEoAxIVCg1mZW5jaW5nX3Rva2VuGAcgASgDEg4KBmhvbGRlchgIIAEoCRI0Cg1vbl9sZWFzZV9vdmVyGAkgASgOMh0uY2xhaW1sb2NrLnYxLkxlYXNlT3ZlclBvbGljeRIuCgpjbGFpbWVkX2F0GAogASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpyZW5ld2VkX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCgxjb21wbGV0ZWRfYXQYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmxlYXNlX2xlZnQYDSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoOcmV0ZW50aW9uX2xlZnQYDiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmVzcG9uc2Vfc3RhdHVzGA8gASgFEhYKDnJlc3BvbnNlX2J5dGVzGBAgASgDEhgKEGNoZWNrcG9pbnRfYnl0ZXMYESABKAMSEgoKdGFrZW5fb3ZlchgSIAEoCBIWCg5hYmFuZG9uX3JlYXNvbhgTIAEoCRIQCgh0cmFjZV9pZBgUIAEoCSI9Cg9HZXRDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCSJJChBHZXRDbGFpbVJlc3BvbnNlEisKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mb0gAiAEBQggKBl9jbGFpbSKcAQoRTGlzdENsYWltc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhMKC2FsbF90ZW5hbnRzGAIgASgIEhIKCmtleV9wcmVmaXgYAyABKAkSJwoFc3RhdGUYBCABKA4yGC5jbGFpbWxvY2sudjEuQ2xhaW1TdGF0ZRIRCglwYWdlX3NpemUYBSABKAUSEgoKcGFnZV90b2tlbhgGIAEoCSJWChJMaXN0Q2xhaW1zUmVzcG9uc2USJwoGY2xhaW1zGAEgAygLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkihwIKE1Jlc29sdmVDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAQgASgDEg4KBnJlYXNvbhgFIAEoCRIwCghjb21wbGV0ZRgGIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAEiYKBmZvcmdldBgHIAEoCzIULmNsYWltbG9jay52MS5Gb3JnZXRIABI1Cg5lcmFzZV9yZXNwb25zZRgIIAEoCzIbLmNsYWltbG9jay52MS5FcmFzZVJlc3BvbnNlSABCDAoKcmVzb2x1dGlvbiIICgZGb3JnZXQiDwoNRXJhc2VSZXNwb25zZSJfChRSZXNvbHZlQ2xhaW1SZXNwb25zZRIQCghyZXNvbHZlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0i3QEKDkluc3BlY3RlZENsYWltEiYKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIMCgRldGFnGAIgASgJEjIKDmxlYXNlX2VuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIyCg9sZWFzZV9lbmRlZF9hZ28YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLQoLbGF0ZV9jaGFuZ2UYBSABKA4yGC5jbGFpbWxvY2sudjEuTGF0ZUNoYW5nZSJaChNJbnNwZWN0Q2xhaW1SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSFwoPd2l0aF9jaGVja3BvaW50GAQgASgIImYKFEluc3BlY3RDbGFpbVJlc3BvbnNlEjAKBWNsYWltGAEgASgLMhwuY2xhaW1sb2NrLnYxLkluc3BlY3RlZENsYWltSACIAQESEgoKY2hlY2twb2ludBgCIAEoDEIICgZfY2xhaW0iigEKGkxpc3RVbmNlcnRhaW5DbGFpbXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRITCgthbGxfdGVuYW50cxgCIAEoCBISCgprZXlfcHJlZml4GAMgASgJEgwKBHNjYW4YBCABKAgSEgoKcGFnZV90b2tlbhgFIAEoCRIRCglwYWdlX3NpemUYBiABKAUiZAobTGlzdFVuY2VydGFpbkNsYWltc1Jlc3BvbnNlEiwKBmNsYWltcxgBIAMoCzIcLmNsYWltbG9jay52MS5JbnNwZWN0ZWRDbGFpbRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkitAIKHFJlc29sdmVJbnNwZWN0ZWRDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRIMCgRldGFnGAQgASgJEg4KBnJlYXNvbhgFIAEoCRIwCghjb21wbGV0ZRgGIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAEiYKBmZvcmdldBgHIAEoCzIULmNsYWltbG9jay52MS5Gb3JnZXRIABI1Cg5lcmFzZV9yZXNwb25zZRgIIAEoCzIbLmNsYWltbG9jay52MS5FcmFzZVJlc3BvbnNlSAASKwoGZXh0ZW5kGAkgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uSABCDAoKcmVzb2x1dGlvbiJoCh1SZXNvbHZlSW5zcGVjdGVkQ2xhaW1SZXNwb25zZRIQCghyZXNvbHZlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0isAEKCExvY2tJbmZvEg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIpCgdob2xkZXJzGAMgAygLMhguY2xhaW1sb2NrLnYxLkxvY2tIb2xkZXISFAoMcXVldWVfbGVuZ3RoGAQgASgFEhUKDWZlbmNpbmdfdG9rZW4YBSABKAMSKgoHZnJlZV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiIyCg5HZXRMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkiRQoPR2V0TG9ja1Jlc3BvbnNlEikKBGxvY2sYASABKAsyFi5jbGFpbWxvY2sudjEuTG9ja0luZm9IAIgBAUIHCgVfbG9jayJ3ChBMaXN0TG9ja3NSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRITCgthbGxfdGVuYW50cxgCIAEoCBIXCg9yZXNvdXJjZV9wcmVmaXgYAyABKAkSEQoJcGFnZV9zaXplGAQgASgFEhIKCnBhZ2VfdG9rZW4YBSABKAkiUwoRTGlzdExvY2tzUmVzcG9uc2USJQoFbG9ja3MYASADKAsyFi5jbGFpbWxvY2sudjEuTG9ja0luZm8SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJImIKF0ZvcmNlUmVsZWFzZUxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAMgASgDEg4KBnJlYXNvbhgEIAEoCSI0ChhGb3JjZVJlbGVhc2VMb2NrUmVzcG9uc2USGAoQcmVsZWFzZWRfaG9sZGVycxgBIAEoBSI6ChZMaXN0TG9ja1dhaXRlcnNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCSJEChdMaXN0TG9ja1dhaXRlcnNSZXNwb25zZRIpCgd3YWl0ZXJzGAEgAygLMhguY2xhaW1sb2NrLnYxLkxvY2tXYWl0ZXIicgoKTG9ja1dhaXRlchIOCgZob2xkZXIYASABKAkSJAoEbW9kZRgCIAEoDjIWLmNsYWltbG9jay52MS5Mb2NrTW9kZRIuCgt3YWl0aW5nX2ZvchgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiImChRHZXRDcmVkZW50aWFsUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkiJgoVR2V0Q3JlZGVudGlhbFJlc3BvbnNlEg0KBXJvbGVzGAEgAygJIqEBCghEYXRhTG9zcxIPCgJpZBgBIAEoCUgAiAEBEhIKBXN0b3JlGAIgASgJSAGIAQESLwoLZGV0ZWN0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCmV4cGlyZXNfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wQgUKA19pZEIICgZfc3RvcmUiJwoVTGlzdERhdGFMb3NzZXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCSJAChZMaXN0RGF0YUxvc3Nlc1Jlc3BvbnNlEiYKBmxvc3NlcxgBIAMoCzIWLmNsYWltbG9jay52MS5EYXRhTG9zcyJkChpBY2tub3dsZWRnZURhdGFMb3NzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDwoCaWQYAiABKAlIAIgBARITCgZyZWFzb24YAyABKAlIAYgBAUIFCgNfaWRCCQoHX3JlYXNvbiJJChtBY2tub3dsZWRnZURhdGFMb3NzUmVzcG9uc2USGQoMYWNrbm93bGVkZ2VkGAEgASgISACIAQFCDwoNX2Fja25vd2xlZGdlZCqxAQoKQ2xhaW1TdGF0ZRIbChdDTEFJTV9TVEFURV9VTlNQRUNJRklFRBAAEhkKFUNMQUlNX1NUQVRFX0lOX0ZMSUdIVBABEhoKFkNMQUlNX1NUQVRFX0xFQVNFX09WRVIQAhIZChVDTEFJTV9TVEFURV9VTkNFUlRBSU4QAxIZChVDTEFJTV9TVEFURV9DT01QTEVURUQQBBIZChVDTEFJTV9TVEFURV9BQkFORE9ORUQQBSphCgpMYXRlQ2hhbmdlEhsKF0xBVEVfQ0hBTkdFX1VOU1BFQ0lGSUVEEAASGQoVTEFURV9DSEFOR0VfQllfSE9MREVSEAESGwoXTEFURV9DSEFOR0VfQllfT1BFUkFUT1IQAjLpBwoMQWRtaW5TZXJ2aWNlEkkKCEdldENsYWltEh0uY2xhaW1sb2NrLnYxLkdldENsYWltUmVxdWVzdBoeLmNsYWltbG9jay52MS5HZXRDbGFpbVJlc3BvbnNlEk8KCkxpc3RDbGFpbXMSHy5jbGFpbWxvY2sudjEuTGlzdENsYWltc1JlcXVlc3QaIC5jbGFpbWxvY2sudjEuTGlzdENsYWltc1Jlc3BvbnNlElUKDFJlc29sdmVDbGFpbRIhLmNsYWltbG9jay52MS5SZXNvbHZlQ2xhaW1SZXF1ZXN0GiIuY2xhaW1sb2NrLnYxLlJlc29sdmVDbGFpbVJlc3BvbnNlElUKDEluc3BlY3RDbGFpbRIhLmNsYWltbG9jay52MS5JbnNwZWN0Q2xhaW1SZXF1ZXN0GiIuY2xhaW1sb2NrLnYxLkluc3BlY3RDbGFpbVJlc3BvbnNlEmoKE0xpc3RVbmNlcnRhaW5DbGFpbXMSKC5jbGFpbWxvY2sudjEuTGlzdFVuY2VydGFpbkNsYWltc1JlcXVlc3QaKS5jbGFpbWxvY2sudjEuTGlzdFVuY2VydGFpbkNsYWltc1Jlc3BvbnNlEnAKFVJlc29sdmVJbnNwZWN0ZWRDbGFpbRIqLmNsYWltbG9jay52MS5SZXNvbHZlSW5zcGVjdGVkQ2xhaW1SZXF1ZXN0GisuY2xhaW1sb2NrLnYxLlJlc29sdmVJbnNwZWN0ZWRDbGFpbVJlc3BvbnNlEkYKB0dldExvY2sSHC5jbGFpbWxvY2sudjEuR2V0TG9ja1JlcXVlc3QaHS5jbGFpbWxvY2sudjEuR2V0TG9ja1Jlc3BvbnNlEkwKCUxpc3RMb2NrcxIeLmNsYWltbG9jay52MS5MaXN0TG9ja3NSZXF1ZXN0Gh8uY2xhaW1sb2NrLnYxLkxpc3RMb2Nrc1Jlc3BvbnNlEmEKEEZvcmNlUmVsZWFzZUxvY2sSJS5jbGFpbWxvY2sudjEuRm9yY2VSZWxlYXNlTG9ja1JlcXVlc3QaJi5jbGFpbWxvY2sudjEuRm9yY2VSZWxlYXNlTG9ja1Jlc3BvbnNlEl4KD0xpc3RMb2NrV2FpdGVycxIkLmNsYWltbG9jay52MS5MaXN0TG9ja1dhaXRlcnNSZXF1ZXN0GiUuY2xhaW1sb2NrLnYxLkxpc3RMb2NrV2FpdGVyc1Jlc3BvbnNlElgKDUdldENyZWRlbnRpYWwSIi5jbGFpbWxvY2sudjEuR2V0Q3JlZGVudGlhbFJlcXVlc3QaIy5jbGFpbWxvY2sudjEuR2V0Q3JlZGVudGlhbFJlc3BvbnNlMtoBCg9EYXRhTG9zc1NlcnZpY2USWwoOTGlzdERhdGFMb3NzZXMSIy5jbGFpbWxvY2sudjEuTGlzdERhdGFMb3NzZXNSZXF1ZXN0GiQuY2xhaW1sb2NrLnYxLkxpc3REYXRhTG9zc2VzUmVzcG9uc2USagoTQWNrbm93bGVkZ2VEYXRhTG9zcxIoLmNsYWltbG9jay52MS5BY2tub3dsZWRnZURhdGFMb3NzUmVxdWVzdBopLmNsYWltbG9jay52MS5BY2tub3dsZWRnZURhdGFMb3NzUmVzcG9uc2VCZgoPaW8uY2xhaW1sb2NrLnYxUAFaQmdpdGh1Yi5jb20vY2xhaW1sb2NrL2NsYWltbG9jay9jbGllbnRzL2dvL2NsYWltbG9jay92MTtjbGFpbWxvY2t2MaoCDENsYWltbG9jay5WMWIGcHJvdG8z", [file_claimlock_v1_coordination, file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChhjbGFpbWxvY2svdjEvYWRtaW4ucHJvdG8SDGNsYWltbG9jay52MSKUBQoJQ2xhaW1JbmZvEg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSEQoJb3BlcmF0aW9uGAQgASgJEicKBXN0YXRlGAUgASgOMhguY2xhaW1sb2NrLnYxLkNsYWltU3RhdGUSDwoHYXR0ZW1wdBgGIAEoAxIVCg1mZW5jaW5nX3Rva2VuGAcgASgDEg4KBmhvbGRlchgIIAEoCRI0Cg1vbl9sZWFzZV9vdmVyGAkgASgOMh0uY2xhaW1sb2NrLnYxLkxlYXNlT3ZlclBvbGljeRIuCgpjbGFpbWVkX2F0GAogASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpyZW5ld2VkX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCgxjb21wbGV0ZWRfYXQYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmxlYXNlX2xlZnQYDSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoOcmV0ZW50aW9uX2xlZnQYDiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmVzcG9uc2Vfc3RhdHVzGA8gASgFEhYKDnJlc3BvbnNlX2J5dGVzGBAgASgDEhgKEGNoZWNrcG9pbnRfYnl0ZXMYESABKAMSEgoKdGFrZW5fb3ZlchgSIAEoCBIWCg5hYmFuZG9uX3JlYXNvbhgTIAEoCRIQCgh0cmFjZV9pZBgUIAEoCRIeChFlbmRlZF9ieV9vcGVyYXRvchgVIAEoCEgAiAEBQhQKEl9lbmRlZF9ieV9vcGVyYXRvciI9Cg9HZXRDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCSJJChBHZXRDbGFpbVJlc3BvbnNlEisKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mb0gAiAEBQggKBl9jbGFpbSKcAQoRTGlzdENsYWltc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhMKC2FsbF90ZW5hbnRzGAIgASgIEhIKCmtleV9wcmVmaXgYAyABKAkSJwoFc3RhdGUYBCABKA4yGC5jbGFpbWxvY2sudjEuQ2xhaW1TdGF0ZRIRCglwYWdlX3NpemUYBSABKAUSEgoKcGFnZV90b2tlbhgGIAEoCSJWChJMaXN0Q2xhaW1zUmVzcG9uc2USJwoGY2xhaW1zGAEgAygLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkihwIKE1Jlc29sdmVDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAQgASgDEg4KBnJlYXNvbhgFIAEoCRIwCghjb21wbGV0ZRgGIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAEiYKBmZvcmdldBgHIAEoCzIULmNsYWltbG9jay52MS5Gb3JnZXRIABI1Cg5lcmFzZV9yZXNwb25zZRgIIAEoCzIbLmNsYWltbG9jay52MS5FcmFzZVJlc3BvbnNlSABCDAoKcmVzb2x1dGlvbiIICgZGb3JnZXQiDwoNRXJhc2VSZXNwb25zZSJfChRSZXNvbHZlQ2xhaW1SZXNwb25zZRIQCghyZXNvbHZlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0i3QEKDkluc3BlY3RlZENsYWltEiYKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIMCgRldGFnGAIgASgJEjIKDmxlYXNlX2VuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIyCg9sZWFzZV9lbmRlZF9hZ28YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLQoLbGF0ZV9jaGFuZ2UYBSABKA4yGC5jbGFpbWxvY2sudjEuTGF0ZUNoYW5nZSJaChNJbnNwZWN0Q2xhaW1SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSFwoPd2l0aF9jaGVja3BvaW50GAQgASgIImYKFEluc3BlY3RDbGFpbVJlc3BvbnNlEjAKBWNsYWltGAEgASgLMhwuY2xhaW1sb2NrLnYxLkluc3BlY3RlZENsYWltSACIAQESEgoKY2hlY2twb2ludBgCIAEoDEIICgZfY2xhaW0iigEKGkxpc3RVbmNlcnRhaW5DbGFpbXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRITCgthbGxfdGVuYW50cxgCIAEoCBISCgprZXlfcHJlZml4GAMgASgJEgwKBHNjYW4YBCABKAgSEgoKcGFnZV90b2tlbhgFIAEoCRIRCglwYWdlX3NpemUYBiABKAUiZAobTGlzdFVuY2VydGFpbkNsYWltc1Jlc3BvbnNlEiwKBmNsYWltcxgBIAMoCzIcLmNsYWltbG9jay52MS5JbnNwZWN0ZWRDbGFpbRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkitAIKHFJlc29sdmVJbnNwZWN0ZWRDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRIMCgRldGFnGAQgASgJEg4KBnJlYXNvbhgFIAEoCRIwCghjb21wbGV0ZRgGIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAEiYKBmZvcmdldBgHIAEoCzIULmNsYWltbG9jay52MS5Gb3JnZXRIABI1Cg5lcmFzZV9yZXNwb25zZRgIIAEoCzIbLmNsYWltbG9jay52MS5FcmFzZVJlc3BvbnNlSAASKwoGZXh0ZW5kGAkgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uSABCDAoKcmVzb2x1dGlvbiJoCh1SZXNvbHZlSW5zcGVjdGVkQ2xhaW1SZXNwb25zZRIQCghyZXNvbHZlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0iZAoPRW5kQ2xhaW1SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSFQoNZmVuY2luZ190b2tlbhgEIAEoAxIOCgZyZWFzb24YBSABKAkiWAoQRW5kQ2xhaW1SZXNwb25zZRINCgVlbmRlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0isAEKCExvY2tJbmZvEg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIpCgdob2xkZXJzGAMgAygLMhguY2xhaW1sb2NrLnYxLkxvY2tIb2xkZXISFAoMcXVldWVfbGVuZ3RoGAQgASgFEhUKDWZlbmNpbmdfdG9rZW4YBSABKAMSKgoHZnJlZV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiIyCg5HZXRMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkiRQoPR2V0TG9ja1Jlc3BvbnNlEikKBGxvY2sYASABKAsyFi5jbGFpbWxvY2sudjEuTG9ja0luZm9IAIgBAUIHCgVfbG9jayJ3ChBMaXN0TG9ja3NSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRITCgthbGxfdGVuYW50cxgCIAEoCBIXCg9yZXNvdXJjZV9wcmVmaXgYAyABKAkSEQoJcGFnZV9zaXplGAQgASgFEhIKCnBhZ2VfdG9rZW4YBSABKAkiUwoRTGlzdExvY2tzUmVzcG9uc2USJQoFbG9ja3MYASADKAsyFi5jbGFpbWxvY2sudjEuTG9ja0luZm8SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJImIKF0ZvcmNlUmVsZWFzZUxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAMgASgDEg4KBnJlYXNvbhgEIAEoCSI0ChhGb3JjZVJlbGVhc2VMb2NrUmVzcG9uc2USGAoQcmVsZWFzZWRfaG9sZGVycxgBIAEoBSI6ChZMaXN0TG9ja1dhaXRlcnNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCSJEChdMaXN0TG9ja1dhaXRlcnNSZXNwb25zZRIpCgd3YWl0ZXJzGAEgAygLMhguY2xhaW1sb2NrLnYxLkxvY2tXYWl0ZXIicgoKTG9ja1dhaXRlchIOCgZob2xkZXIYASABKAkSJAoEbW9kZRgCIAEoDjIWLmNsYWltbG9jay52MS5Mb2NrTW9kZRIuCgt3YWl0aW5nX2ZvchgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiImChRHZXRDcmVkZW50aWFsUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkiJgoVR2V0Q3JlZGVudGlhbFJlc3BvbnNlEg0KBXJvbGVzGAEgAygJIqEBCghEYXRhTG9zcxIPCgJpZBgBIAEoCUgAiAEBEhIKBXN0b3JlGAIgASgJSAGIAQESLwoLZGV0ZWN0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCmV4cGlyZXNfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wQgUKA19pZEIICgZfc3RvcmUiJwoVTGlzdERhdGFMb3NzZXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCSJAChZMaXN0RGF0YUxvc3Nlc1Jlc3BvbnNlEiYKBmxvc3NlcxgBIAMoCzIWLmNsYWltbG9jay52MS5EYXRhTG9zcyJkChpBY2tub3dsZWRnZURhdGFMb3NzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDwoCaWQYAiABKAlIAIgBARITCgZyZWFzb24YAyABKAlIAYgBAUIFCgNfaWRCCQoHX3JlYXNvbiJJChtBY2tub3dsZWRnZURhdGFMb3NzUmVzcG9uc2USGQoMYWNrbm93bGVkZ2VkGAEgASgISACIAQFCDwoNX2Fja25vd2xlZGdlZCqxAQoKQ2xhaW1TdGF0ZRIbChdDTEFJTV9TVEFURV9VTlNQRUNJRklFRBAAEhkKFUNMQUlNX1NUQVRFX0lOX0ZMSUdIVBABEhoKFkNMQUlNX1NUQVRFX0xFQVNFX09WRVIQAhIZChVDTEFJTV9TVEFURV9VTkNFUlRBSU4QAxIZChVDTEFJTV9TVEFURV9DT01QTEVURUQQBBIZChVDTEFJTV9TVEFURV9BQkFORE9ORUQQBSphCgpMYXRlQ2hhbmdlEhsKF0xBVEVfQ0hBTkdFX1VOU1BFQ0lGSUVEEAASGQoVTEFURV9DSEFOR0VfQllfSE9MREVSEAESGwoXTEFURV9DSEFOR0VfQllfT1BFUkFUT1IQAjK0CAoMQWRtaW5TZXJ2aWNlEkkKCEdldENsYWltEh0uY2xhaW1sb2NrLnYxLkdldENsYWltUmVxdWVzdBoeLmNsYWltbG9jay52MS5HZXRDbGFpbVJlc3BvbnNlEk8KCkxpc3RDbGFpbXMSHy5jbGFpbWxvY2sudjEuTGlzdENsYWltc1JlcXVlc3QaIC5jbGFpbWxvY2sudjEuTGlzdENsYWltc1Jlc3BvbnNlElUKDFJlc29sdmVDbGFpbRIhLmNsYWltbG9jay52MS5SZXNvbHZlQ2xhaW1SZXF1ZXN0GiIuY2xhaW1sb2NrLnYxLlJlc29sdmVDbGFpbVJlc3BvbnNlElUKDEluc3BlY3RDbGFpbRIhLmNsYWltbG9jay52MS5JbnNwZWN0Q2xhaW1SZXF1ZXN0GiIuY2xhaW1sb2NrLnYxLkluc3BlY3RDbGFpbVJlc3BvbnNlEmoKE0xpc3RVbmNlcnRhaW5DbGFpbXMSKC5jbGFpbWxvY2sudjEuTGlzdFVuY2VydGFpbkNsYWltc1JlcXVlc3QaKS5jbGFpbWxvY2sudjEuTGlzdFVuY2VydGFpbkNsYWltc1Jlc3BvbnNlEnAKFVJlc29sdmVJbnNwZWN0ZWRDbGFpbRIqLmNsYWltbG9jay52MS5SZXNvbHZlSW5zcGVjdGVkQ2xhaW1SZXF1ZXN0GisuY2xhaW1sb2NrLnYxLlJlc29sdmVJbnNwZWN0ZWRDbGFpbVJlc3BvbnNlEkkKCEVuZENsYWltEh0uY2xhaW1sb2NrLnYxLkVuZENsYWltUmVxdWVzdBoeLmNsYWltbG9jay52MS5FbmRDbGFpbVJlc3BvbnNlEkYKB0dldExvY2sSHC5jbGFpbWxvY2sudjEuR2V0TG9ja1JlcXVlc3QaHS5jbGFpbWxvY2sudjEuR2V0TG9ja1Jlc3BvbnNlEkwKCUxpc3RMb2NrcxIeLmNsYWltbG9jay52MS5MaXN0TG9ja3NSZXF1ZXN0Gh8uY2xhaW1sb2NrLnYxLkxpc3RMb2Nrc1Jlc3BvbnNlEmEKEEZvcmNlUmVsZWFzZUxvY2sSJS5jbGFpbWxvY2sudjEuRm9yY2VSZWxlYXNlTG9ja1JlcXVlc3QaJi5jbGFpbWxvY2sudjEuRm9yY2VSZWxlYXNlTG9ja1Jlc3BvbnNlEl4KD0xpc3RMb2NrV2FpdGVycxIkLmNsYWltbG9jay52MS5MaXN0TG9ja1dhaXRlcnNSZXF1ZXN0GiUuY2xhaW1sb2NrLnYxLkxpc3RMb2NrV2FpdGVyc1Jlc3BvbnNlElgKDUdldENyZWRlbnRpYWwSIi5jbGFpbWxvY2sudjEuR2V0Q3JlZGVudGlhbFJlcXVlc3QaIy5jbGFpbWxvY2sudjEuR2V0Q3JlZGVudGlhbFJlc3BvbnNlMtoBCg9EYXRhTG9zc1NlcnZpY2USWwoOTGlzdERhdGFMb3NzZXMSIy5jbGFpbWxvY2sudjEuTGlzdERhdGFMb3NzZXNSZXF1ZXN0GiQuY2xhaW1sb2NrLnYxLkxpc3REYXRhTG9zc2VzUmVzcG9uc2USagoTQWNrbm93bGVkZ2VEYXRhTG9zcxIoLmNsYWltbG9jay52MS5BY2tub3dsZWRnZURhdGFMb3NzUmVxdWVzdBopLmNsYWltbG9jay52MS5BY2tub3dsZWRnZURhdGFMb3NzUmVzcG9uc2VCZgoPaW8uY2xhaW1sb2NrLnYxUAFaQmdpdGh1Yi5jb20vY2xhaW1sb2NrL2NsYWltbG9jay9jbGllbnRzL2dvL2NsYWltbG9jay92MTtjbGFpbWxvY2t2MaoCDENsYWltbG9jay5WMWIGcHJvdG8z", [file_claimlock_v1_coordination, file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * @generated from message claimlock.v1.ClaimInfo
@@ -121,6 +121,13 @@ export type ClaimInfo = Message<"claimlock.v1.ClaimInfo"> & {
    * @generated from field: string trace_id = 20;
    */
   traceId: string;
+
+  /**
+   * True if EndClaim ended this grant. The state remains IN_FLIGHT until the lease expires.
+   *
+   * @generated from field: optional bool ended_by_operator = 21;
+   */
+  endedByOperator?: boolean | undefined;
 };
 
 /**
@@ -641,6 +648,70 @@ export const ResolveInspectedClaimResponseSchema: GenMessage<ResolveInspectedCla
   messageDesc(file_claimlock_v1_admin, 15);
 
 /**
+ * @generated from message claimlock.v1.EndClaimRequest
+ */
+export type EndClaimRequest = Message<"claimlock.v1.EndClaimRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string scope = 2;
+   */
+  scope: string;
+
+  /**
+   * @generated from field: string key = 3;
+   */
+  key: string;
+
+  /**
+   * The fencing token of the grant to end. If it no longer matches, nothing is changed.
+   *
+   * @generated from field: int64 fencing_token = 4;
+   */
+  fencingToken: bigint;
+
+  /**
+   * @generated from field: string reason = 5;
+   */
+  reason: string;
+};
+
+/**
+ * Describes the message claimlock.v1.EndClaimRequest.
+ * Use `create(EndClaimRequestSchema)` to create a new message.
+ */
+export const EndClaimRequestSchema: GenMessage<EndClaimRequest> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 16);
+
+/**
+ * @generated from message claimlock.v1.EndClaimResponse
+ */
+export type EndClaimResponse = Message<"claimlock.v1.EndClaimResponse"> & {
+  /**
+   * Also true for a retry. False if nothing changed: the key is unknown, the fencing token does not
+   * match, or the holder has completed or abandoned the claim.
+   *
+   * @generated from field: bool ended = 1;
+   */
+  ended: boolean;
+
+  /**
+   * @generated from field: optional claimlock.v1.ClaimInfo claim = 2;
+   */
+  claim?: ClaimInfo | undefined;
+};
+
+/**
+ * Describes the message claimlock.v1.EndClaimResponse.
+ * Use `create(EndClaimResponseSchema)` to create a new message.
+ */
+export const EndClaimResponseSchema: GenMessage<EndClaimResponse> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 17);
+
+/**
  * @generated from message claimlock.v1.LockInfo
  */
 export type LockInfo = Message<"claimlock.v1.LockInfo"> & {
@@ -684,7 +755,7 @@ export type LockInfo = Message<"claimlock.v1.LockInfo"> & {
  * Use `create(LockInfoSchema)` to create a new message.
  */
 export const LockInfoSchema: GenMessage<LockInfo> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 16);
+  messageDesc(file_claimlock_v1_admin, 18);
 
 /**
  * @generated from message claimlock.v1.GetLockRequest
@@ -706,7 +777,7 @@ export type GetLockRequest = Message<"claimlock.v1.GetLockRequest"> & {
  * Use `create(GetLockRequestSchema)` to create a new message.
  */
 export const GetLockRequestSchema: GenMessage<GetLockRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 17);
+  messageDesc(file_claimlock_v1_admin, 19);
 
 /**
  * @generated from message claimlock.v1.GetLockResponse
@@ -725,7 +796,7 @@ export type GetLockResponse = Message<"claimlock.v1.GetLockResponse"> & {
  * Use `create(GetLockResponseSchema)` to create a new message.
  */
 export const GetLockResponseSchema: GenMessage<GetLockResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 18);
+  messageDesc(file_claimlock_v1_admin, 20);
 
 /**
  * @generated from message claimlock.v1.ListLocksRequest
@@ -764,7 +835,7 @@ export type ListLocksRequest = Message<"claimlock.v1.ListLocksRequest"> & {
  * Use `create(ListLocksRequestSchema)` to create a new message.
  */
 export const ListLocksRequestSchema: GenMessage<ListLocksRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 19);
+  messageDesc(file_claimlock_v1_admin, 21);
 
 /**
  * @generated from message claimlock.v1.ListLocksResponse
@@ -786,7 +857,7 @@ export type ListLocksResponse = Message<"claimlock.v1.ListLocksResponse"> & {
  * Use `create(ListLocksResponseSchema)` to create a new message.
  */
 export const ListLocksResponseSchema: GenMessage<ListLocksResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 20);
+  messageDesc(file_claimlock_v1_admin, 22);
 
 /**
  * @generated from message claimlock.v1.ForceReleaseLockRequest
@@ -820,7 +891,7 @@ export type ForceReleaseLockRequest = Message<"claimlock.v1.ForceReleaseLockRequ
  * Use `create(ForceReleaseLockRequestSchema)` to create a new message.
  */
 export const ForceReleaseLockRequestSchema: GenMessage<ForceReleaseLockRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 21);
+  messageDesc(file_claimlock_v1_admin, 23);
 
 /**
  * @generated from message claimlock.v1.ForceReleaseLockResponse
@@ -837,7 +908,7 @@ export type ForceReleaseLockResponse = Message<"claimlock.v1.ForceReleaseLockRes
  * Use `create(ForceReleaseLockResponseSchema)` to create a new message.
  */
 export const ForceReleaseLockResponseSchema: GenMessage<ForceReleaseLockResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 22);
+  messageDesc(file_claimlock_v1_admin, 24);
 
 /**
  * @generated from message claimlock.v1.ListLockWaitersRequest
@@ -859,7 +930,7 @@ export type ListLockWaitersRequest = Message<"claimlock.v1.ListLockWaitersReques
  * Use `create(ListLockWaitersRequestSchema)` to create a new message.
  */
 export const ListLockWaitersRequestSchema: GenMessage<ListLockWaitersRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 23);
+  messageDesc(file_claimlock_v1_admin, 25);
 
 /**
  * @generated from message claimlock.v1.ListLockWaitersResponse
@@ -878,7 +949,7 @@ export type ListLockWaitersResponse = Message<"claimlock.v1.ListLockWaitersRespo
  * Use `create(ListLockWaitersResponseSchema)` to create a new message.
  */
 export const ListLockWaitersResponseSchema: GenMessage<ListLockWaitersResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 24);
+  messageDesc(file_claimlock_v1_admin, 26);
 
 /**
  * @generated from message claimlock.v1.LockWaiter
@@ -907,7 +978,7 @@ export type LockWaiter = Message<"claimlock.v1.LockWaiter"> & {
  * Use `create(LockWaiterSchema)` to create a new message.
  */
 export const LockWaiterSchema: GenMessage<LockWaiter> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 25);
+  messageDesc(file_claimlock_v1_admin, 27);
 
 /**
  * @generated from message claimlock.v1.GetCredentialRequest
@@ -926,7 +997,7 @@ export type GetCredentialRequest = Message<"claimlock.v1.GetCredentialRequest"> 
  * Use `create(GetCredentialRequestSchema)` to create a new message.
  */
 export const GetCredentialRequestSchema: GenMessage<GetCredentialRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 26);
+  messageDesc(file_claimlock_v1_admin, 28);
 
 /**
  * @generated from message claimlock.v1.GetCredentialResponse
@@ -945,7 +1016,7 @@ export type GetCredentialResponse = Message<"claimlock.v1.GetCredentialResponse"
  * Use `create(GetCredentialResponseSchema)` to create a new message.
  */
 export const GetCredentialResponseSchema: GenMessage<GetCredentialResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 27);
+  messageDesc(file_claimlock_v1_admin, 29);
 
 /**
  * @generated from message claimlock.v1.DataLoss
@@ -981,7 +1052,7 @@ export type DataLoss = Message<"claimlock.v1.DataLoss"> & {
  * Use `create(DataLossSchema)` to create a new message.
  */
 export const DataLossSchema: GenMessage<DataLoss> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 28);
+  messageDesc(file_claimlock_v1_admin, 30);
 
 /**
  * @generated from message claimlock.v1.ListDataLossesRequest
@@ -1000,7 +1071,7 @@ export type ListDataLossesRequest = Message<"claimlock.v1.ListDataLossesRequest"
  * Use `create(ListDataLossesRequestSchema)` to create a new message.
  */
 export const ListDataLossesRequestSchema: GenMessage<ListDataLossesRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 29);
+  messageDesc(file_claimlock_v1_admin, 31);
 
 /**
  * @generated from message claimlock.v1.ListDataLossesResponse
@@ -1019,7 +1090,7 @@ export type ListDataLossesResponse = Message<"claimlock.v1.ListDataLossesRespons
  * Use `create(ListDataLossesResponseSchema)` to create a new message.
  */
 export const ListDataLossesResponseSchema: GenMessage<ListDataLossesResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 30);
+  messageDesc(file_claimlock_v1_admin, 32);
 
 /**
  * @generated from message claimlock.v1.AcknowledgeDataLossRequest
@@ -1052,7 +1123,7 @@ export type AcknowledgeDataLossRequest = Message<"claimlock.v1.AcknowledgeDataLo
  * Use `create(AcknowledgeDataLossRequestSchema)` to create a new message.
  */
 export const AcknowledgeDataLossRequestSchema: GenMessage<AcknowledgeDataLossRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 31);
+  messageDesc(file_claimlock_v1_admin, 33);
 
 /**
  * @generated from message claimlock.v1.AcknowledgeDataLossResponse
@@ -1071,7 +1142,7 @@ export type AcknowledgeDataLossResponse = Message<"claimlock.v1.AcknowledgeDataL
  * Use `create(AcknowledgeDataLossResponseSchema)` to create a new message.
  */
 export const AcknowledgeDataLossResponseSchema: GenMessage<AcknowledgeDataLossResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 32);
+  messageDesc(file_claimlock_v1_admin, 34);
 
 /**
  * @generated from enum claimlock.v1.ClaimState
@@ -1220,6 +1291,17 @@ export const AdminService: GenService<{
     methodKind: "unary";
     input: typeof ResolveInspectedClaimRequestSchema;
     output: typeof ResolveInspectedClaimResponseSchema;
+  },
+  /**
+   * Ends a running claim, like an Abandon with effect UNKNOWN that takes effect when the current
+   * lease expires. The holder is notified and cannot renew, but can complete until a takeover.
+   *
+   * @generated from rpc claimlock.v1.AdminService.EndClaim
+   */
+  endClaim: {
+    methodKind: "unary";
+    input: typeof EndClaimRequestSchema;
+    output: typeof EndClaimResponseSchema;
   },
   /**
    * Returns the state of one lock.

@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file claimlock/v1/coordination.proto.
  */
 export const file_claimlock_v1_coordination: GenFile = /*@__PURE__*/
-  fileDesc("Ch9jbGFpbWxvY2svdjEvY29vcmRpbmF0aW9uLnByb3RvEgxjbGFpbWxvY2sudjEi8AIKDENsYWltUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDQoFc2NvcGUYAiABKAkSCwoDa2V5GAMgASgJEhEKCW9wZXJhdGlvbhgEIAEoCRIVCgtmaW5nZXJwcmludBgFIAEoDEgAEg4KBGJvZHkYBiABKAxIABITCglqc29uX2JvZHkYByABKAxIABITCgtjbGFpbV90b2tlbhgIIAEoCRIOCgZob2xkZXIYCSABKAkSKAoFbGVhc2UYCiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLAoJcmV0ZW50aW9uGAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEicKBHdhaXQYDCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SNAoNb25fbGVhc2Vfb3ZlchgNIAEoDjIdLmNsYWltbG9jay52MS5MZWFzZU92ZXJQb2xpY3lCCQoHcmVxdWVzdCKXAgoNQ2xhaW1SZXNwb25zZRIoCgdjbGFpbWVkGAEgASgLMhUuY2xhaW1sb2NrLnYxLkNsYWltZWRIABIrCglpbl9mbGlnaHQYAiABKAsyFi5jbGFpbWxvY2sudjEuSW5GbGlnaHRIABImCgZyZXBsYXkYAyABKAsyFC5jbGFpbWxvY2sudjEuUmVwbGF5SAASKgoIbWlzbWF0Y2gYBCABKAsyFi5jbGFpbWxvY2sudjEuTWlzbWF0Y2hIABIsCgl1bmNlcnRhaW4YBSABKAsyFy5jbGFpbWxvY2sudjEuVW5jZXJ0YWluSAASIgoEbG9zdBgGIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SABCCQoHb3V0Y29tZSKYAgoHQ2xhaW1lZBITCgtjbGFpbV90b2tlbhgBIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAIgASgDEg8KB2F0dGVtcHQYAyABKAMSLQoKbGVhc2VfbGVmdBgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxhbHJlYWR5X2hlbGQYBSABKAgSEgoKdGFrZW5fb3ZlchgGIAEoCBISCgpjaGVja3BvaW50GAcgASgMEg8KB3JlY2VpcHQYCCABKAwSFQoIaWRlbnRpdHkYCSABKAxIAIgBARIbCg5yZXF1ZXN0X2RpZ2VzdBgKIAEoDEgBiAEBQgsKCV9pZGVudGl0eUIRCg9fcmVxdWVzdF9kaWdlc3QiugEKCEluRmxpZ2h0Ei4KC3JldHJ5X2FmdGVyGAEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi0KCmxlYXNlX2xlZnQYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHYXR0ZW1wdBgDIAEoAxIuCgpjbGFpbWVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZob2xkZXIYBSABKAkiwAEKBlJlcGxheRIzCghyZXNwb25zZRgBIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAiAEBEjAKDGNvbXBsZXRlZF9hdBgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMQoOcmV0ZW50aW9uX2xlZnQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHYXR0ZW1wdBgEIAEoA0ILCglfcmVzcG9uc2UiHQoITWlzbWF0Y2gSEQoJb3BlcmF0aW9uGAEgASgJImsKCVVuY2VydGFpbhIpCgVzaW5jZRgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDwoHYXR0ZW1wdBgCIAEoAxISCgpjaGVja3BvaW50GAMgASgMEg4KBmhvbGRlchgEIAEoCSJVCg5TdG9yZWRSZXNwb25zZRIOCgZzdGF0dXMYASABKAUSJQoHaGVhZGVycxgCIAMoCzIULmNsYWltbG9jay52MS5IZWFkZXISDAoEYm9keRgDIAEoDCIlCgZIZWFkZXISDAoEbmFtZRgBIAEoCRINCgV2YWx1ZRgCIAEoDCLDAQoRUmVuZXdDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRITCgtjbGFpbV90b2tlbhgEIAEoCRIoCgVsZWFzZRgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIXCgpjaGVja3BvaW50GAYgASgMSACIAQESGwoTY2hlY2twb2ludF9zZXF1ZW5jZRgHIAEoA0INCgtfY2hlY2twb2ludCJtChJSZW5ld0NsYWltUmVzcG9uc2USKAoHcmVuZXdlZBgBIAEoCzIVLmNsYWltbG9jay52MS5SZW5ld2VkSAASIgoEbG9zdBgCIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SABCCQoHb3V0Y29tZSL4AQoPQ29tcGxldGVSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSEwoLY2xhaW1fdG9rZW4YBCABKAkSLgoIcmVzcG9uc2UYBSABKAsyHC5jbGFpbWxvY2sudjEuU3RvcmVkUmVzcG9uc2USLAoJcmV0ZW50aW9uGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEnJlc3BvbnNlX3JldGVudGlvbhgHIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIPCgdyZWNlaXB0GAggASgMIm8KEENvbXBsZXRlUmVzcG9uc2USLAoJY29tcGxldGVkGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNvbXBsZXRlZEgAEiIKBGxvc3QYAiABKAsyEi5jbGFpbWxvY2sudjEuTG9zdEgAQgkKB291dGNvbWUiPgoJQ29tcGxldGVkEjEKDnJldGVudGlvbl9sZWZ0GAEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIqcBCg5BYmFuZG9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDQoFc2NvcGUYAiABKAkSCwoDa2V5GAMgASgJEhMKC2NsYWltX3Rva2VuGAQgASgJEisKBmVmZmVjdBgFIAEoDjIbLmNsYWltbG9jay52MS5BYmFuZG9uRWZmZWN0EhcKD2tlZXBfY2hlY2twb2ludBgGIAEoCBIOCgZyZWFzb24YByABKAkibgoPQWJhbmRvblJlc3BvbnNlEiwKCWFiYW5kb25lZBgBIAEoCzIXLmNsYWltbG9jay52MS5BYmFuZG9uZWRIABIiCgRsb3N0GAIgASgLMhIuY2xhaW1sb2NrLnYxLkxvc3RIAEIJCgdvdXRjb21lIgsKCUFiYW5kb25lZCKAAwoSQWNxdWlyZUxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRISCgpsb2NrX3Rva2VuGAMgASgJEg4KBmhvbGRlchgEIAEoCRIoCgVsZWFzZRgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhInCgR3YWl0GAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEiQKBG1vZGUYByABKA4yFi5jbGFpbWxvY2sudjEuTG9ja01vZGUSEwoLbWF4X2hvbGRlcnMYCCABKAUSMAoNaG9sZF9hdF9sZWFzdBgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhItCgpsb2NrX2RlbGF5GAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEmRlZmF1bHRfbG9ja19kZWxheRgLIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiKcAQoTQWNxdWlyZUxvY2tSZXNwb25zZRIuCghhY3F1aXJlZBgBIAEoCzIaLmNsYWltbG9jay52MS5Mb2NrQWNxdWlyZWRIABImCgRoZWxkGAIgASgLMhYuY2xhaW1sb2NrLnYxLkxvY2tIZWxkSAASIgoEbG9zdBgDIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SABCCQoHb3V0Y29tZSLJAQoMTG9ja0FjcXVpcmVkEhIKCmxvY2tfdG9rZW4YASABKAkSFQoNZmVuY2luZ190b2tlbhgCIAEoAxItCgpsZWFzZV9sZWZ0GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEikKBndhaXRlZBgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxhbHJlYWR5X2hlbGQYBSABKAgSEwoGdGVuYW50GAYgASgJSACIAQFCCQoHX3RlbmFudCJ7CghMb2NrSGVsZBIpCgdob2xkZXJzGAEgAygLMhguY2xhaW1sb2NrLnYxLkxvY2tIb2xkZXISFAoMcXVldWVfbGVuZ3RoGAIgASgFEi4KC3JldHJ5X2FmdGVyGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uItkBCgpMb2NrSG9sZGVyEg4KBmhvbGRlchgBIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAIgASgDEiQKBG1vZGUYAyABKA4yFi5jbGFpbWxvY2sudjEuTG9ja01vZGUSKwoIaGVsZF9mb3IYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLQoKbGVhc2VfbGVmdBgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCgh0cmFjZV9pZBgGIAEoCUgAiAEBQgsKCV90cmFjZV9pZCKSAQoQUmVuZXdMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkSEgoKbG9ja190b2tlbhgDIAEoCRIoCgVsZWFzZRgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZoYXNfZGVmYXVsdF9sb2NrX2RlbGF5GAUgASgIImwKEVJlbmV3TG9ja1Jlc3BvbnNlEigKB3JlbmV3ZWQYASABKAsyFS5jbGFpbWxvY2sudjEuUmVuZXdlZEgAEiIKBGxvc3QYAiABKAsyEi5jbGFpbWxvY2sudjEuTG9zdEgAQgkKB291dGNvbWUiSgoSUmVsZWFzZUxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRISCgpsb2NrX3Rva2VuGAMgASgJInAKE1JlbGVhc2VMb2NrUmVzcG9uc2USKgoIcmVsZWFzZWQYASABKAsyFi5jbGFpbWxvY2sudjEuUmVsZWFzZWRIABIiCgRsb3N0GAIgASgLMhIuY2xhaW1sb2NrLnYxLkxvc3RIAEIJCgdvdXRjb21lIjYKCFJlbGVhc2VkEioKB2ZyZWVfaW4YASABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iTwoHUmVuZXdlZBItCgpsZWFzZV9sZWZ0GAEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWZlbmNpbmdfdG9rZW4YAiABKAMiegoETG9zdBIoCgZyZWFzb24YASABKA4yGC5jbGFpbWxvY2sudjEuTG9zc1JlYXNvbhIOCgZkZXRhaWwYAiABKAkSIAoTY29tcGxldGVkX2J5X2hvbGRlchgDIAEoCEgAiAEBQhYKFF9jb21wbGV0ZWRfYnlfaG9sZGVyIqEBChBLZWVwQWxpdmVSZXF1ZXN0EhIKCnJlcXVlc3RfaWQYASABKAMSKQoJbGVhc2VfcmVmGAIgASgLMhYuY2xhaW1sb2NrLnYxLkxlYXNlUmVmEigKBWxlYXNlGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGVuZF9vbl9jbG9zZRgEIAEoCBIOCgZkZXRhY2gYBSABKAgicgoITGVhc2VSZWYSDgoGdGVuYW50GAEgASgJEiUKBGxvY2sYAiABKAsyFS5jbGFpbWxvY2sudjEuTG9ja1JlZkgAEicKBWNsYWltGAMgASgLMhYuY2xhaW1sb2NrLnYxLkNsYWltUmVmSABCBgoEa2luZCIvCgdMb2NrUmVmEhAKCHJlc291cmNlGAEgASgJEhIKCmxvY2tfdG9rZW4YAiABKAkiOwoIQ2xhaW1SZWYSDQoFc2NvcGUYASABKAkSCwoDa2V5GAIgASgJEhMKC2NsYWltX3Rva2VuGAMgASgJIrMCChFLZWVwQWxpdmVSZXNwb25zZRISCgpyZXF1ZXN0X2lkGAEgASgDEikKCWxlYXNlX3JlZhgCIAEoCzIWLmNsYWltbG9jay52MS5MZWFzZVJlZhIoCgdyZW5ld2VkGAMgASgLMhUuY2xhaW1sb2NrLnYxLlJlbmV3ZWRIABIiCgRsb3N0GAQgASgLMhIuY2xhaW1sb2NrLnYxLkxvc3RIABIwCgt1bmF2YWlsYWJsZRgFIAEoCzIZLmNsYWltbG9jay52MS5VbmF2YWlsYWJsZUgAEioKCGRyYWluaW5nGAYgASgLMhYuY2xhaW1sb2NrLnYxLkRyYWluaW5nSAASKAoFZXJyb3IYByABKAsyFy5jbGFpbWxvY2sudjEuQ2FsbEVycm9ySABCCQoHb3V0Y29tZSI9CgtVbmF2YWlsYWJsZRIuCgtyZXRyeV9hZnRlchgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiIKCghEcmFpbmluZyLKBAoPUGlwZWxpbmVSZXF1ZXN0EhIKCnJlcXVlc3RfaWQYASABKAMSKgoHdGltZW91dBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIrCgVjbGFpbRgDIAEoCzIaLmNsYWltbG9jay52MS5DbGFpbVJlcXVlc3RIABI2CgtyZW5ld19jbGFpbRgEIAEoCzIfLmNsYWltbG9jay52MS5SZW5ld0NsYWltUmVxdWVzdEgAEjEKCGNvbXBsZXRlGAUgASgLMh0uY2xhaW1sb2NrLnYxLkNvbXBsZXRlUmVxdWVzdEgAEi8KB2FiYW5kb24YBiABKAsyHC5jbGFpbWxvY2sudjEuQWJhbmRvblJlcXVlc3RIABI4CgxhY3F1aXJlX2xvY2sYByABKAsyIC5jbGFpbWxvY2sudjEuQWNxdWlyZUxvY2tSZXF1ZXN0SAASNAoKcmVuZXdfbG9jaxgIIAEoCzIeLmNsYWltbG9jay52MS5SZW5ld0xvY2tSZXF1ZXN0SAASOAoMcmVsZWFzZV9sb2NrGAkgASgLMiAuY2xhaW1sb2NrLnYxLlJlbGVhc2VMb2NrUmVxdWVzdEgAEioKBmNhbmNlbBgKIAEoCzIYLmNsYWltbG9jay52MS5DYW5jZWxDYWxsSAASGAoLdHJhY2VwYXJlbnQYCyABKAlIAYgBARIXCgp0cmFjZXN0YXRlGAwgASgJSAKIAQFCBgoEY2FsbEIOCgxfdHJhY2VwYXJlbnRCDQoLX3RyYWNlc3RhdGUiDAoKQ2FuY2VsQ2FsbCLUAwoQUGlwZWxpbmVSZXNwb25zZRISCgpyZXF1ZXN0X2lkGAEgASgDEigKBWVycm9yGAIgASgLMhcuY2xhaW1sb2NrLnYxLkNhbGxFcnJvckgAEiwKBWNsYWltGAMgASgLMhsuY2xhaW1sb2NrLnYxLkNsYWltUmVzcG9uc2VIABI3CgtyZW5ld19jbGFpbRgEIAEoCzIgLmNsYWltbG9jay52MS5SZW5ld0NsYWltUmVzcG9uc2VIABIyCghjb21wbGV0ZRgFIAEoCzIeLmNsYWltbG9jay52MS5Db21wbGV0ZVJlc3BvbnNlSAASMAoHYWJhbmRvbhgGIAEoCzIdLmNsYWltbG9jay52MS5BYmFuZG9uUmVzcG9uc2VIABI5CgxhY3F1aXJlX2xvY2sYByABKAsyIS5jbGFpbWxvY2sudjEuQWNxdWlyZUxvY2tSZXNwb25zZUgAEjUKCnJlbmV3X2xvY2sYCCABKAsyHy5jbGFpbWxvY2sudjEuUmVuZXdMb2NrUmVzcG9uc2VIABI5CgxyZWxlYXNlX2xvY2sYCSABKAsyIS5jbGFpbWxvY2sudjEuUmVsZWFzZUxvY2tSZXNwb25zZUgAQggKBnJlc3VsdCL4AQoJQ2FsbEVycm9yEgwKBGNvZGUYASABKAUSDwoHbWVzc2FnZRgCIAEoCRIOCgZyZWFzb24YAyABKAkSMwoLcmV0cnlfYWZ0ZXIYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb25IAIgBARIZCgxub3RfZXhlY3V0ZWQYBSABKAhIAYgBARI4Cg5pbnZhbGlkX2ZpZWxkcxgGIAEoCzIbLmNsYWltbG9jay52MS5JbnZhbGlkRmllbGRzSAKIAQFCDgoMX3JldHJ5X2FmdGVyQg8KDV9ub3RfZXhlY3V0ZWRCEQoPX2ludmFsaWRfZmllbGRzIjsKDUludmFsaWRGaWVsZHMSKgoGZmllbGRzGAEgAygLMhouY2xhaW1sb2NrLnYxLkludmFsaWRGaWVsZCIyCgxJbnZhbGlkRmllbGQSDQoFZmllbGQYASABKAkSEwoLZGVzY3JpcHRpb24YAiABKAkiegoQV2F0Y2hMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkSGwoTa25vd25fZmVuY2luZ190b2tlbhgDIAEoAxInCgR3YWl0GAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIk0KEVdhdGNoTG9ja1Jlc3BvbnNlEi0KBmhvbGRlchgBIAEoCzIYLmNsYWltbG9jay52MS5Mb2NrSG9sZGVySACIAQFCCQoHX2hvbGRlcip7Cg9MZWFzZU92ZXJQb2xpY3kSIQodTEVBU0VfT1ZFUl9QT0xJQ1lfVU5TUEVDSUZJRUQQABIfChtMRUFTRV9PVkVSX1BPTElDWV9UQUtFX09WRVIQARIkCiBMRUFTRV9PVkVSX1BPTElDWV9NQVJLX1VOQ0VSVEFJThACKmQKDUFiYW5kb25FZmZlY3QSHgoaQUJBTkRPTl9FRkZFQ1RfVU5TUEVDSUZJRUQQABIXChNBQkFORE9OX0VGRkVDVF9OT05FEAESGgoWQUJBTkRPTl9FRkZFQ1RfVU5LTk9XThACKlQKCExvY2tNb2RlEhkKFUxPQ0tfTU9ERV9VTlNQRUNJRklFRBAAEhcKE0xPQ0tfTU9ERV9FWENMVVNJVkUQARIUChBMT0NLX01PREVfU0hBUkVEEAIqyQEKCkxvc3NSZWFzb24SGwoXTE9TU19SRUFTT05fVU5TUEVDSUZJRUQQABIZChVMT1NTX1JFQVNPTl9OT1RfRk9VTkQQARIaChZMT1NTX1JFQVNPTl9UQUtFTl9PVkVSEAISGAoUTE9TU19SRUFTT05fUkVMRUFTRUQQAxIWChJMT1NTX1JFQVNPTl9GT1JDRUQQBBIZChVMT1NTX1JFQVNPTl9DT01QTEVURUQQBRIaChZMT1NTX1JFQVNPTl9MRUFTRV9PVkVSEAYyoAYKE0Nvb3JkaW5hdGlvblNlcnZpY2USQAoFQ2xhaW0SGi5jbGFpbWxvY2sudjEuQ2xhaW1SZXF1ZXN0GhsuY2xhaW1sb2NrLnYxLkNsYWltUmVzcG9uc2USTwoKUmVuZXdDbGFpbRIfLmNsYWltbG9jay52MS5SZW5ld0NsYWltUmVxdWVzdBogLmNsYWltbG9jay52MS5SZW5ld0NsYWltUmVzcG9uc2USSQoIQ29tcGxldGUSHS5jbGFpbWxvY2sudjEuQ29tcGxldGVSZXF1ZXN0Gh4uY2xhaW1sb2NrLnYxLkNvbXBsZXRlUmVzcG9uc2USRgoHQWJhbmRvbhIcLmNsYWltbG9jay52MS5BYmFuZG9uUmVxdWVzdBodLmNsYWltbG9jay52MS5BYmFuZG9uUmVzcG9uc2USUgoLQWNxdWlyZUxvY2sSIC5jbGFpbWxvY2sudjEuQWNxdWlyZUxvY2tSZXF1ZXN0GiEuY2xhaW1sb2NrLnYxLkFjcXVpcmVMb2NrUmVzcG9uc2USTAoJUmVuZXdMb2NrEh4uY2xhaW1sb2NrLnYxLlJlbmV3TG9ja1JlcXVlc3QaHy5jbGFpbWxvY2sudjEuUmVuZXdMb2NrUmVzcG9uc2USUgoLUmVsZWFzZUxvY2sSIC5jbGFpbWxvY2sudjEuUmVsZWFzZUxvY2tSZXF1ZXN0GiEuY2xhaW1sb2NrLnYxLlJlbGVhc2VMb2NrUmVzcG9uc2USUAoJS2VlcEFsaXZlEh4uY2xhaW1sb2NrLnYxLktlZXBBbGl2ZVJlcXVlc3QaHy5jbGFpbWxvY2sudjEuS2VlcEFsaXZlUmVzcG9uc2UoATABEk0KCFBpcGVsaW5lEh0uY2xhaW1sb2NrLnYxLlBpcGVsaW5lUmVxdWVzdBoeLmNsYWltbG9jay52MS5QaXBlbGluZVJlc3BvbnNlKAEwARJMCglXYXRjaExvY2sSHi5jbGFpbWxvY2sudjEuV2F0Y2hMb2NrUmVxdWVzdBofLmNsYWltbG9jay52MS5XYXRjaExvY2tSZXNwb25zZUJmCg9pby5jbGFpbWxvY2sudjFQAVpCZ2l0aHViLmNvbS9jbGFpbWxvY2svY2xhaW1sb2NrL2NsaWVudHMvZ28vY2xhaW1sb2NrL3YxO2NsYWltbG9ja3YxqgIMQ2xhaW1sb2NrLlYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("Ch9jbGFpbWxvY2svdjEvY29vcmRpbmF0aW9uLnByb3RvEgxjbGFpbWxvY2sudjEi8AIKDENsYWltUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDQoFc2NvcGUYAiABKAkSCwoDa2V5GAMgASgJEhEKCW9wZXJhdGlvbhgEIAEoCRIVCgtmaW5nZXJwcmludBgFIAEoDEgAEg4KBGJvZHkYBiABKAxIABITCglqc29uX2JvZHkYByABKAxIABITCgtjbGFpbV90b2tlbhgIIAEoCRIOCgZob2xkZXIYCSABKAkSKAoFbGVhc2UYCiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLAoJcmV0ZW50aW9uGAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEicKBHdhaXQYDCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SNAoNb25fbGVhc2Vfb3ZlchgNIAEoDjIdLmNsYWltbG9jay52MS5MZWFzZU92ZXJQb2xpY3lCCQoHcmVxdWVzdCKXAgoNQ2xhaW1SZXNwb25zZRIoCgdjbGFpbWVkGAEgASgLMhUuY2xhaW1sb2NrLnYxLkNsYWltZWRIABIrCglpbl9mbGlnaHQYAiABKAsyFi5jbGFpbWxvY2sudjEuSW5GbGlnaHRIABImCgZyZXBsYXkYAyABKAsyFC5jbGFpbWxvY2sudjEuUmVwbGF5SAASKgoIbWlzbWF0Y2gYBCABKAsyFi5jbGFpbWxvY2sudjEuTWlzbWF0Y2hIABIsCgl1bmNlcnRhaW4YBSABKAsyFy5jbGFpbWxvY2sudjEuVW5jZXJ0YWluSAASIgoEbG9zdBgGIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SABCCQoHb3V0Y29tZSKYAgoHQ2xhaW1lZBITCgtjbGFpbV90b2tlbhgBIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAIgASgDEg8KB2F0dGVtcHQYAyABKAMSLQoKbGVhc2VfbGVmdBgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxhbHJlYWR5X2hlbGQYBSABKAgSEgoKdGFrZW5fb3ZlchgGIAEoCBISCgpjaGVja3BvaW50GAcgASgMEg8KB3JlY2VpcHQYCCABKAwSFQoIaWRlbnRpdHkYCSABKAxIAIgBARIbCg5yZXF1ZXN0X2RpZ2VzdBgKIAEoDEgBiAEBQgsKCV9pZGVudGl0eUIRCg9fcmVxdWVzdF9kaWdlc3QiugEKCEluRmxpZ2h0Ei4KC3JldHJ5X2FmdGVyGAEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi0KCmxlYXNlX2xlZnQYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHYXR0ZW1wdBgDIAEoAxIuCgpjbGFpbWVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZob2xkZXIYBSABKAkiwAEKBlJlcGxheRIzCghyZXNwb25zZRgBIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAiAEBEjAKDGNvbXBsZXRlZF9hdBgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMQoOcmV0ZW50aW9uX2xlZnQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHYXR0ZW1wdBgEIAEoA0ILCglfcmVzcG9uc2UiHQoITWlzbWF0Y2gSEQoJb3BlcmF0aW9uGAEgASgJImsKCVVuY2VydGFpbhIpCgVzaW5jZRgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDwoHYXR0ZW1wdBgCIAEoAxISCgpjaGVja3BvaW50GAMgASgMEg4KBmhvbGRlchgEIAEoCSJVCg5TdG9yZWRSZXNwb25zZRIOCgZzdGF0dXMYASABKAUSJQoHaGVhZGVycxgCIAMoCzIULmNsYWltbG9jay52MS5IZWFkZXISDAoEYm9keRgDIAEoDCIlCgZIZWFkZXISDAoEbmFtZRgBIAEoCRINCgV2YWx1ZRgCIAEoDCLDAQoRUmVuZXdDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRITCgtjbGFpbV90b2tlbhgEIAEoCRIoCgVsZWFzZRgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIXCgpjaGVja3BvaW50GAYgASgMSACIAQESGwoTY2hlY2twb2ludF9zZXF1ZW5jZRgHIAEoA0INCgtfY2hlY2twb2ludCJtChJSZW5ld0NsYWltUmVzcG9uc2USKAoHcmVuZXdlZBgBIAEoCzIVLmNsYWltbG9jay52MS5SZW5ld2VkSAASIgoEbG9zdBgCIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SABCCQoHb3V0Y29tZSL4AQoPQ29tcGxldGVSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSEwoLY2xhaW1fdG9rZW4YBCABKAkSLgoIcmVzcG9uc2UYBSABKAsyHC5jbGFpbWxvY2sudjEuU3RvcmVkUmVzcG9uc2USLAoJcmV0ZW50aW9uGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEnJlc3BvbnNlX3JldGVudGlvbhgHIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIPCgdyZWNlaXB0GAggASgMIm8KEENvbXBsZXRlUmVzcG9uc2USLAoJY29tcGxldGVkGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNvbXBsZXRlZEgAEiIKBGxvc3QYAiABKAsyEi5jbGFpbWxvY2sudjEuTG9zdEgAQgkKB291dGNvbWUiPgoJQ29tcGxldGVkEjEKDnJldGVudGlvbl9sZWZ0GAEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIqcBCg5BYmFuZG9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDQoFc2NvcGUYAiABKAkSCwoDa2V5GAMgASgJEhMKC2NsYWltX3Rva2VuGAQgASgJEisKBmVmZmVjdBgFIAEoDjIbLmNsYWltbG9jay52MS5BYmFuZG9uRWZmZWN0EhcKD2tlZXBfY2hlY2twb2ludBgGIAEoCBIOCgZyZWFzb24YByABKAkibgoPQWJhbmRvblJlc3BvbnNlEiwKCWFiYW5kb25lZBgBIAEoCzIXLmNsYWltbG9jay52MS5BYmFuZG9uZWRIABIiCgRsb3N0GAIgASgLMhIuY2xhaW1sb2NrLnYxLkxvc3RIAEIJCgdvdXRjb21lIgsKCUFiYW5kb25lZCKWAwoSQWNxdWlyZUxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRISCgpsb2NrX3Rva2VuGAMgASgJEg4KBmhvbGRlchgEIAEoCRIoCgVsZWFzZRgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhInCgR3YWl0GAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEiQKBG1vZGUYByABKA4yFi5jbGFpbWxvY2sudjEuTG9ja01vZGUSEwoLbWF4X2hvbGRlcnMYCCABKAUSMAoNaG9sZF9hdF9sZWFzdBgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhItCgpsb2NrX2RlbGF5GAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEmRlZmF1bHRfbG9ja19kZWxheRgLIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxtb25pdG9yX3dhaXQYDCABKAginAEKE0FjcXVpcmVMb2NrUmVzcG9uc2USLgoIYWNxdWlyZWQYASABKAsyGi5jbGFpbWxvY2sudjEuTG9ja0FjcXVpcmVkSAASJgoEaGVsZBgCIAEoCzIWLmNsYWltbG9jay52MS5Mb2NrSGVsZEgAEiIKBGxvc3QYAyABKAsyEi5jbGFpbWxvY2sudjEuTG9zdEgAQgkKB291dGNvbWUiyQEKDExvY2tBY3F1aXJlZBISCgpsb2NrX3Rva2VuGAEgASgJEhUKDWZlbmNpbmdfdG9rZW4YAiABKAMSLQoKbGVhc2VfbGVmdBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIpCgZ3YWl0ZWQYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMYWxyZWFkeV9oZWxkGAUgASgIEhMKBnRlbmFudBgGIAEoCUgAiAEBQgkKB190ZW5hbnQiewoITG9ja0hlbGQSKQoHaG9sZGVycxgBIAMoCzIYLmNsYWltbG9jay52MS5Mb2NrSG9sZGVyEhQKDHF1ZXVlX2xlbmd0aBgCIAEoBRIuCgtyZXRyeV9hZnRlchgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLZAQoKTG9ja0hvbGRlchIOCgZob2xkZXIYASABKAkSFQoNZmVuY2luZ190b2tlbhgCIAEoAxIkCgRtb2RlGAMgASgOMhYuY2xhaW1sb2NrLnYxLkxvY2tNb2RlEisKCGhlbGRfZm9yGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi0KCmxlYXNlX2xlZnQYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoIdHJhY2VfaWQYBiABKAlIAIgBAUILCglfdHJhY2VfaWQikgEKEFJlbmV3TG9ja1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhAKCHJlc291cmNlGAIgASgJEhIKCmxvY2tfdG9rZW4YAyABKAkSKAoFbGVhc2UYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHgoWaGFzX2RlZmF1bHRfbG9ja19kZWxheRgFIAEoCCJsChFSZW5ld0xvY2tSZXNwb25zZRIoCgdyZW5ld2VkGAEgASgLMhUuY2xhaW1sb2NrLnYxLlJlbmV3ZWRIABIiCgRsb3N0GAIgASgLMhIuY2xhaW1sb2NrLnYxLkxvc3RIAEIJCgdvdXRjb21lIkoKElJlbGVhc2VMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkSEgoKbG9ja190b2tlbhgDIAEoCSJwChNSZWxlYXNlTG9ja1Jlc3BvbnNlEioKCHJlbGVhc2VkGAEgASgLMhYuY2xhaW1sb2NrLnYxLlJlbGVhc2VkSAASIgoEbG9zdBgCIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SABCCQoHb3V0Y29tZSI2CghSZWxlYXNlZBIqCgdmcmVlX2luGAEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIrEBChNUcmFuc2ZlckxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIXCg9mcm9tX2xvY2tfdG9rZW4YAyABKAkSEgoKbG9ja190b2tlbhgEIAEoCRIOCgZob2xkZXIYBSABKAkSKAoFbGVhc2UYBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEQoJcm9sbF9iYWNrGAcgASgIIqYBChRUcmFuc2ZlckxvY2tSZXNwb25zZRIuCghhY3F1aXJlZBgBIAEoCzIaLmNsYWltbG9jay52MS5Mb2NrQWNxdWlyZWRIABIiCgRsb3N0GAIgASgLMhIuY2xhaW1sb2NrLnYxLkxvc3RIABIvCgtyb2xsZWRfYmFjaxgDIAEoCzIYLmNsYWltbG9jay52MS5Sb2xsZWRCYWNrSABCCQoHb3V0Y29tZSIMCgpSb2xsZWRCYWNrIk8KB1JlbmV3ZWQSLQoKbGVhc2VfbGVmdBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1mZW5jaW5nX3Rva2VuGAIgASgDInoKBExvc3QSKAoGcmVhc29uGAEgASgOMhguY2xhaW1sb2NrLnYxLkxvc3NSZWFzb24SDgoGZGV0YWlsGAIgASgJEiAKE2NvbXBsZXRlZF9ieV9ob2xkZXIYAyABKAhIAIgBAUIWChRfY29tcGxldGVkX2J5X2hvbGRlciKhAQoQS2VlcEFsaXZlUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgDEikKCWxlYXNlX3JlZhgCIAEoCzIWLmNsYWltbG9jay52MS5MZWFzZVJlZhIoCgVsZWFzZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxlbmRfb25fY2xvc2UYBCABKAgSDgoGZGV0YWNoGAUgASgIInIKCExlYXNlUmVmEg4KBnRlbmFudBgBIAEoCRIlCgRsb2NrGAIgASgLMhUuY2xhaW1sb2NrLnYxLkxvY2tSZWZIABInCgVjbGFpbRgDIAEoCzIWLmNsYWltbG9jay52MS5DbGFpbVJlZkgAQgYKBGtpbmQiLwoHTG9ja1JlZhIQCghyZXNvdXJjZRgBIAEoCRISCgpsb2NrX3Rva2VuGAIgASgJIjsKCENsYWltUmVmEg0KBXNjb3BlGAEgASgJEgsKA2tleRgCIAEoCRITCgtjbGFpbV90b2tlbhgDIAEoCSKzAgoRS2VlcEFsaXZlUmVzcG9uc2USEgoKcmVxdWVzdF9pZBgBIAEoAxIpCglsZWFzZV9yZWYYAiABKAsyFi5jbGFpbWxvY2sudjEuTGVhc2VSZWYSKAoHcmVuZXdlZBgDIAEoCzIVLmNsYWltbG9jay52MS5SZW5ld2VkSAASIgoEbG9zdBgEIAEoCzISLmNsYWltbG9jay52MS5Mb3N0SAASMAoLdW5hdmFpbGFibGUYBSABKAsyGS5jbGFpbWxvY2sudjEuVW5hdmFpbGFibGVIABIqCghkcmFpbmluZxgGIAEoCzIWLmNsYWltbG9jay52MS5EcmFpbmluZ0gAEigKBWVycm9yGAcgASgLMhcuY2xhaW1sb2NrLnYxLkNhbGxFcnJvckgAQgkKB291dGNvbWUiPQoLVW5hdmFpbGFibGUSLgoLcmV0cnlfYWZ0ZXIYASABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iCgoIRHJhaW5pbmciygQKD1BpcGVsaW5lUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgDEioKB3RpbWVvdXQYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoFY2xhaW0YAyABKAsyGi5jbGFpbWxvY2sudjEuQ2xhaW1SZXF1ZXN0SAASNgoLcmVuZXdfY2xhaW0YBCABKAsyHy5jbGFpbWxvY2sudjEuUmVuZXdDbGFpbVJlcXVlc3RIABIxCghjb21wbGV0ZRgFIAEoCzIdLmNsYWltbG9jay52MS5Db21wbGV0ZVJlcXVlc3RIABIvCgdhYmFuZG9uGAYgASgLMhwuY2xhaW1sb2NrLnYxLkFiYW5kb25SZXF1ZXN0SAASOAoMYWNxdWlyZV9sb2NrGAcgASgLMiAuY2xhaW1sb2NrLnYxLkFjcXVpcmVMb2NrUmVxdWVzdEgAEjQKCnJlbmV3X2xvY2sYCCABKAsyHi5jbGFpbWxvY2sudjEuUmVuZXdMb2NrUmVxdWVzdEgAEjgKDHJlbGVhc2VfbG9jaxgJIAEoCzIgLmNsYWltbG9jay52MS5SZWxlYXNlTG9ja1JlcXVlc3RIABIqCgZjYW5jZWwYCiABKAsyGC5jbGFpbWxvY2sudjEuQ2FuY2VsQ2FsbEgAEhgKC3RyYWNlcGFyZW50GAsgASgJSAGIAQESFwoKdHJhY2VzdGF0ZRgMIAEoCUgCiAEBQgYKBGNhbGxCDgoMX3RyYWNlcGFyZW50Qg0KC190cmFjZXN0YXRlIgwKCkNhbmNlbENhbGwi1AMKEFBpcGVsaW5lUmVzcG9uc2USEgoKcmVxdWVzdF9pZBgBIAEoAxIoCgVlcnJvchgCIAEoCzIXLmNsYWltbG9jay52MS5DYWxsRXJyb3JIABIsCgVjbGFpbRgDIAEoCzIbLmNsYWltbG9jay52MS5DbGFpbVJlc3BvbnNlSAASNwoLcmVuZXdfY2xhaW0YBCABKAsyIC5jbGFpbWxvY2sudjEuUmVuZXdDbGFpbVJlc3BvbnNlSAASMgoIY29tcGxldGUYBSABKAsyHi5jbGFpbWxvY2sudjEuQ29tcGxldGVSZXNwb25zZUgAEjAKB2FiYW5kb24YBiABKAsyHS5jbGFpbWxvY2sudjEuQWJhbmRvblJlc3BvbnNlSAASOQoMYWNxdWlyZV9sb2NrGAcgASgLMiEuY2xhaW1sb2NrLnYxLkFjcXVpcmVMb2NrUmVzcG9uc2VIABI1CgpyZW5ld19sb2NrGAggASgLMh8uY2xhaW1sb2NrLnYxLlJlbmV3TG9ja1Jlc3BvbnNlSAASOQoMcmVsZWFzZV9sb2NrGAkgASgLMiEuY2xhaW1sb2NrLnYxLlJlbGVhc2VMb2NrUmVzcG9uc2VIAEIICgZyZXN1bHQi+AEKCUNhbGxFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEjMKC3JldHJ5X2FmdGVyGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uSACIAQESGQoMbm90X2V4ZWN1dGVkGAUgASgISAGIAQESOAoOaW52YWxpZF9maWVsZHMYBiABKAsyGy5jbGFpbWxvY2sudjEuSW52YWxpZEZpZWxkc0gCiAEBQg4KDF9yZXRyeV9hZnRlckIPCg1fbm90X2V4ZWN1dGVkQhEKD19pbnZhbGlkX2ZpZWxkcyI7Cg1JbnZhbGlkRmllbGRzEioKBmZpZWxkcxgBIAMoCzIaLmNsYWltbG9jay52MS5JbnZhbGlkRmllbGQiMgoMSW52YWxpZEZpZWxkEg0KBWZpZWxkGAEgASgJEhMKC2Rlc2NyaXB0aW9uGAIgASgJInoKEFdhdGNoTG9ja1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhAKCHJlc291cmNlGAIgASgJEhsKE2tub3duX2ZlbmNpbmdfdG9rZW4YAyABKAMSJwoEd2FpdBgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJNChFXYXRjaExvY2tSZXNwb25zZRItCgZob2xkZXIYASABKAsyGC5jbGFpbWxvY2sudjEuTG9ja0hvbGRlckgAiAEBQgkKB19ob2xkZXIqewoPTGVhc2VPdmVyUG9saWN5EiEKHUxFQVNFX09WRVJfUE9MSUNZX1VOU1BFQ0lGSUVEEAASHwobTEVBU0VfT1ZFUl9QT0xJQ1lfVEFLRV9PVkVSEAESJAogTEVBU0VfT1ZFUl9QT0xJQ1lfTUFSS19VTkNFUlRBSU4QAipkCg1BYmFuZG9uRWZmZWN0Eh4KGkFCQU5ET05fRUZGRUNUX1VOU1BFQ0lGSUVEEAASFwoTQUJBTkRPTl9FRkZFQ1RfTk9ORRABEhoKFkFCQU5ET05fRUZGRUNUX1VOS05PV04QAipUCghMb2NrTW9kZRIZChVMT0NLX01PREVfVU5TUEVDSUZJRUQQABIXChNMT0NLX01PREVfRVhDTFVTSVZFEAESFAoQTE9DS19NT0RFX1NIQVJFRBACKuIBCgpMb3NzUmVhc29uEhsKF0xPU1NfUkVBU09OX1VOU1BFQ0lGSUVEEAASGQoVTE9TU19SRUFTT05fTk9UX0ZPVU5EEAESGgoWTE9TU19SRUFTT05fVEFLRU5fT1ZFUhACEhgKFExPU1NfUkVBU09OX1JFTEVBU0VEEAMSFgoSTE9TU19SRUFTT05fRk9SQ0VEEAQSGQoVTE9TU19SRUFTT05fQ09NUExFVEVEEAUSGgoWTE9TU19SRUFTT05fTEVBU0VfT1ZFUhAGEhcKE0xPU1NfUkVBU09OX0FET1BURUQQBzL3BgoTQ29vcmRpbmF0aW9uU2VydmljZRJACgVDbGFpbRIaLmNsYWltbG9jay52MS5DbGFpbVJlcXVlc3QaGy5jbGFpbWxvY2sudjEuQ2xhaW1SZXNwb25zZRJPCgpSZW5ld0NsYWltEh8uY2xhaW1sb2NrLnYxLlJlbmV3Q2xhaW1SZXF1ZXN0GiAuY2xhaW1sb2NrLnYxLlJlbmV3Q2xhaW1SZXNwb25zZRJJCghDb21wbGV0ZRIdLmNsYWltbG9jay52MS5Db21wbGV0ZVJlcXVlc3QaHi5jbGFpbWxvY2sudjEuQ29tcGxldGVSZXNwb25zZRJGCgdBYmFuZG9uEhwuY2xhaW1sb2NrLnYxLkFiYW5kb25SZXF1ZXN0Gh0uY2xhaW1sb2NrLnYxLkFiYW5kb25SZXNwb25zZRJSCgtBY3F1aXJlTG9jaxIgLmNsYWltbG9jay52MS5BY3F1aXJlTG9ja1JlcXVlc3QaIS5jbGFpbWxvY2sudjEuQWNxdWlyZUxvY2tSZXNwb25zZRJMCglSZW5ld0xvY2sSHi5jbGFpbWxvY2sudjEuUmVuZXdMb2NrUmVxdWVzdBofLmNsYWltbG9jay52MS5SZW5ld0xvY2tSZXNwb25zZRJSCgtSZWxlYXNlTG9jaxIgLmNsYWltbG9jay52MS5SZWxlYXNlTG9ja1JlcXVlc3QaIS5jbGFpbWxvY2sudjEuUmVsZWFzZUxvY2tSZXNwb25zZRJVCgxUcmFuc2ZlckxvY2sSIS5jbGFpbWxvY2sudjEuVHJhbnNmZXJMb2NrUmVxdWVzdBoiLmNsYWltbG9jay52MS5UcmFuc2ZlckxvY2tSZXNwb25zZRJQCglLZWVwQWxpdmUSHi5jbGFpbWxvY2sudjEuS2VlcEFsaXZlUmVxdWVzdBofLmNsYWltbG9jay52MS5LZWVwQWxpdmVSZXNwb25zZSgBMAESTQoIUGlwZWxpbmUSHS5jbGFpbWxvY2sudjEuUGlwZWxpbmVSZXF1ZXN0Gh4uY2xhaW1sb2NrLnYxLlBpcGVsaW5lUmVzcG9uc2UoATABEkwKCVdhdGNoTG9jaxIeLmNsYWltbG9jay52MS5XYXRjaExvY2tSZXF1ZXN0Gh8uY2xhaW1sb2NrLnYxLldhdGNoTG9ja1Jlc3BvbnNlQmYKD2lvLmNsYWltbG9jay52MVABWkJnaXRodWIuY29tL2NsYWltbG9jay9jbGFpbWxvY2svY2xpZW50cy9nby9jbGFpbWxvY2svdjE7Y2xhaW1sb2NrdjGqAgxDbGFpbWxvY2suVjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * @generated from message claimlock.v1.ClaimRequest
@@ -840,6 +840,15 @@ export type AcquireLockRequest = Message<"claimlock.v1.AcquireLockRequest"> & {
    * @generated from field: google.protobuf.Duration default_lock_delay = 11;
    */
   defaultLockDelay?: Duration | undefined;
+
+  /**
+   * Counts this wait in the metric of the longest wait, which alerts on a stuck holder. Leave it
+   * unset if a long wait is normal, as it is for a standby or a throttle. It is ignored if
+   * hold_at_least is set.
+   *
+   * @generated from field: bool monitor_wait = 12;
+   */
+  monitorWait: boolean;
 };
 
 /**
@@ -1171,6 +1180,120 @@ export const ReleasedSchema: GenMessage<Released> = /*@__PURE__*/
   messageDesc(file_claimlock_v1_coordination, 26);
 
 /**
+ * @generated from message claimlock.v1.TransferLockRequest
+ */
+export type TransferLockRequest = Message<"claimlock.v1.TransferLockRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string resource = 2;
+   */
+  resource: string;
+
+  /**
+   * The token that holds the lock. The transfer spends it.
+   *
+   * @generated from field: string from_lock_token = 3;
+   */
+  fromLockToken: string;
+
+  /**
+   * The new holder's token: 16 to 64 characters from [A-Za-z0-9_-], unique per transfer. Required.
+   *
+   * @generated from field: string lock_token = 4;
+   */
+  lockToken: string;
+
+  /**
+   * A human-readable name for the new holder. At most 255 bytes.
+   *
+   * @generated from field: string holder = 5;
+   */
+  holder: string;
+
+  /**
+   * The new holder's lease, from now; 1 ms to 24 h. Defaults to the lock's original lease.
+   *
+   * @generated from field: google.protobuf.Duration lease = 6;
+   */
+  lease?: Duration | undefined;
+
+  /**
+   * Cancels the transfer with these tokens, for a caller that never received its response. If the
+   * transfer took effect and lock_token has not renewed since, from_lock_token holds the lock
+   * again. In any case, a delayed transfer to lock_token can no longer succeed.
+   *
+   * @generated from field: bool roll_back = 7;
+   */
+  rollBack: boolean;
+};
+
+/**
+ * Describes the message claimlock.v1.TransferLockRequest.
+ * Use `create(TransferLockRequestSchema)` to create a new message.
+ */
+export const TransferLockRequestSchema: GenMessage<TransferLockRequest> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_coordination, 27);
+
+/**
+ * @generated from message claimlock.v1.TransferLockResponse
+ */
+export type TransferLockResponse = Message<"claimlock.v1.TransferLockResponse"> & {
+  /**
+   * @generated from oneof claimlock.v1.TransferLockResponse.outcome
+   */
+  outcome: {
+    /**
+     * The grant has a higher fencing token, and the same mode, max_holders, lock_delay and end of
+     * hold_at_least. A retry returns the same grant.
+     *
+     * @generated from field: claimlock.v1.LockAcquired acquired = 1;
+     */
+    value: LockAcquired;
+    case: "acquired";
+  } | {
+    /**
+     * from_lock_token does not hold the lock, or lock_token is spent.
+     *
+     * @generated from field: claimlock.v1.Lost lost = 2;
+     */
+    value: Lost;
+    case: "lost";
+  } | {
+    /**
+     * The response to roll_back, also if there was nothing to roll back.
+     *
+     * @generated from field: claimlock.v1.RolledBack rolled_back = 3;
+     */
+    value: RolledBack;
+    case: "rolledBack";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message claimlock.v1.TransferLockResponse.
+ * Use `create(TransferLockResponseSchema)` to create a new message.
+ */
+export const TransferLockResponseSchema: GenMessage<TransferLockResponse> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_coordination, 28);
+
+/**
+ * @generated from message claimlock.v1.RolledBack
+ */
+export type RolledBack = Message<"claimlock.v1.RolledBack"> & {
+};
+
+/**
+ * Describes the message claimlock.v1.RolledBack.
+ * Use `create(RolledBackSchema)` to create a new message.
+ */
+export const RolledBackSchema: GenMessage<RolledBack> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_coordination, 29);
+
+/**
  * @generated from message claimlock.v1.Renewed
  */
 export type Renewed = Message<"claimlock.v1.Renewed"> & {
@@ -1190,7 +1313,7 @@ export type Renewed = Message<"claimlock.v1.Renewed"> & {
  * Use `create(RenewedSchema)` to create a new message.
  */
 export const RenewedSchema: GenMessage<Renewed> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 27);
+  messageDesc(file_claimlock_v1_coordination, 30);
 
 /**
  * @generated from message claimlock.v1.Lost
@@ -1222,7 +1345,7 @@ export type Lost = Message<"claimlock.v1.Lost"> & {
  * Use `create(LostSchema)` to create a new message.
  */
 export const LostSchema: GenMessage<Lost> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 28);
+  messageDesc(file_claimlock_v1_coordination, 31);
 
 /**
  * @generated from message claimlock.v1.KeepAliveRequest
@@ -1272,7 +1395,7 @@ export type KeepAliveRequest = Message<"claimlock.v1.KeepAliveRequest"> & {
  * Use `create(KeepAliveRequestSchema)` to create a new message.
  */
 export const KeepAliveRequestSchema: GenMessage<KeepAliveRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 29);
+  messageDesc(file_claimlock_v1_coordination, 32);
 
 /**
  * @generated from message claimlock.v1.LeaseRef
@@ -1306,7 +1429,7 @@ export type LeaseRef = Message<"claimlock.v1.LeaseRef"> & {
  * Use `create(LeaseRefSchema)` to create a new message.
  */
 export const LeaseRefSchema: GenMessage<LeaseRef> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 30);
+  messageDesc(file_claimlock_v1_coordination, 33);
 
 /**
  * @generated from message claimlock.v1.LockRef
@@ -1328,7 +1451,7 @@ export type LockRef = Message<"claimlock.v1.LockRef"> & {
  * Use `create(LockRefSchema)` to create a new message.
  */
 export const LockRefSchema: GenMessage<LockRef> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 31);
+  messageDesc(file_claimlock_v1_coordination, 34);
 
 /**
  * @generated from message claimlock.v1.ClaimRef
@@ -1355,7 +1478,7 @@ export type ClaimRef = Message<"claimlock.v1.ClaimRef"> & {
  * Use `create(ClaimRefSchema)` to create a new message.
  */
 export const ClaimRefSchema: GenMessage<ClaimRef> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 32);
+  messageDesc(file_claimlock_v1_coordination, 35);
 
 /**
  * @generated from message claimlock.v1.KeepAliveResponse
@@ -1425,7 +1548,7 @@ export type KeepAliveResponse = Message<"claimlock.v1.KeepAliveResponse"> & {
  * Use `create(KeepAliveResponseSchema)` to create a new message.
  */
 export const KeepAliveResponseSchema: GenMessage<KeepAliveResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 33);
+  messageDesc(file_claimlock_v1_coordination, 36);
 
 /**
  * @generated from message claimlock.v1.Unavailable
@@ -1442,7 +1565,7 @@ export type Unavailable = Message<"claimlock.v1.Unavailable"> & {
  * Use `create(UnavailableSchema)` to create a new message.
  */
 export const UnavailableSchema: GenMessage<Unavailable> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 34);
+  messageDesc(file_claimlock_v1_coordination, 37);
 
 /**
  * @generated from message claimlock.v1.Draining
@@ -1455,7 +1578,7 @@ export type Draining = Message<"claimlock.v1.Draining"> & {
  * Use `create(DrainingSchema)` to create a new message.
  */
 export const DrainingSchema: GenMessage<Draining> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 35);
+  messageDesc(file_claimlock_v1_coordination, 38);
 
 /**
  * @generated from message claimlock.v1.PipelineRequest
@@ -1550,7 +1673,7 @@ export type PipelineRequest = Message<"claimlock.v1.PipelineRequest"> & {
  * Use `create(PipelineRequestSchema)` to create a new message.
  */
 export const PipelineRequestSchema: GenMessage<PipelineRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 36);
+  messageDesc(file_claimlock_v1_coordination, 39);
 
 /**
  * @generated from message claimlock.v1.CancelCall
@@ -1563,7 +1686,7 @@ export type CancelCall = Message<"claimlock.v1.CancelCall"> & {
  * Use `create(CancelCallSchema)` to create a new message.
  */
 export const CancelCallSchema: GenMessage<CancelCall> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 37);
+  messageDesc(file_claimlock_v1_coordination, 40);
 
 /**
  * @generated from message claimlock.v1.PipelineResponse
@@ -1635,7 +1758,7 @@ export type PipelineResponse = Message<"claimlock.v1.PipelineResponse"> & {
  * Use `create(PipelineResponseSchema)` to create a new message.
  */
 export const PipelineResponseSchema: GenMessage<PipelineResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 38);
+  messageDesc(file_claimlock_v1_coordination, 41);
 
 /**
  * @generated from message claimlock.v1.CallError
@@ -1688,7 +1811,7 @@ export type CallError = Message<"claimlock.v1.CallError"> & {
  * Use `create(CallErrorSchema)` to create a new message.
  */
 export const CallErrorSchema: GenMessage<CallError> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 39);
+  messageDesc(file_claimlock_v1_coordination, 42);
 
 /**
  * @generated from message claimlock.v1.InvalidFields
@@ -1705,7 +1828,7 @@ export type InvalidFields = Message<"claimlock.v1.InvalidFields"> & {
  * Use `create(InvalidFieldsSchema)` to create a new message.
  */
 export const InvalidFieldsSchema: GenMessage<InvalidFields> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 40);
+  messageDesc(file_claimlock_v1_coordination, 43);
 
 /**
  * @generated from message claimlock.v1.InvalidField
@@ -1731,7 +1854,7 @@ export type InvalidField = Message<"claimlock.v1.InvalidField"> & {
  * Use `create(InvalidFieldSchema)` to create a new message.
  */
 export const InvalidFieldSchema: GenMessage<InvalidField> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 41);
+  messageDesc(file_claimlock_v1_coordination, 44);
 
 /**
  * @generated from message claimlock.v1.WatchLockRequest
@@ -1768,7 +1891,7 @@ export type WatchLockRequest = Message<"claimlock.v1.WatchLockRequest"> & {
  * Use `create(WatchLockRequestSchema)` to create a new message.
  */
 export const WatchLockRequestSchema: GenMessage<WatchLockRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 42);
+  messageDesc(file_claimlock_v1_coordination, 45);
 
 /**
  * @generated from message claimlock.v1.WatchLockResponse
@@ -1787,7 +1910,7 @@ export type WatchLockResponse = Message<"claimlock.v1.WatchLockResponse"> & {
  * Use `create(WatchLockResponseSchema)` to create a new message.
  */
 export const WatchLockResponseSchema: GenMessage<WatchLockResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_coordination, 43);
+  messageDesc(file_claimlock_v1_coordination, 46);
 
 /**
  * What happens to a claim whose lease expires. Its work may or may not have taken effect.
@@ -1940,6 +2063,13 @@ export enum LossReason {
    * @generated from enum value: LOSS_REASON_LEASE_OVER = 6;
    */
   LEASE_OVER = 6,
+
+  /**
+   * TransferLock moved the lock to another token.
+   *
+   * @generated from enum value: LOSS_REASON_ADOPTED = 7;
+   */
+  ADOPTED = 7,
 }
 
 /**
@@ -2049,6 +2179,18 @@ export const CoordinationService: GenService<{
     output: typeof ReleaseLockResponseSchema;
   },
   /**
+   * Moves a held lock to a new token, without freeing it for a waiter. Of several transfers from
+   * one token, at most one succeeds. If its result stays unknown, send it with roll_back set, and
+   * do not call ReleaseLock, which could free the lock.
+   *
+   * @generated from rpc claimlock.v1.CoordinationService.TransferLock
+   */
+  transferLock: {
+    methodKind: "unary";
+    input: typeof TransferLockRequestSchema;
+    output: typeof TransferLockResponseSchema;
+  },
+  /**
    * Renews many leases over one stream per process, and notifies the client when one is lost.
    * Unless end_on_close is set, leases outlive the stream, so the client can reconnect and resume.
    *
@@ -2060,8 +2202,8 @@ export const CoordinationService: GenService<{
     output: typeof KeepAliveResponseSchema;
   },
   /**
-   * Multiplexes the unary RPCs above over one stream, which is much cheaper for clients with
-   * hundreds of requests in flight. Responses can arrive in any order.
+   * Multiplexes the unary RPCs above, except TransferLock, over one stream, which is much cheaper
+   * for clients with hundreds of requests in flight. Responses can arrive in any order.
    *
    * @generated from rpc claimlock.v1.CoordinationService.Pipeline
    */
