@@ -115,15 +115,21 @@ public final class Claimlock implements AutoCloseable {
   }
 
   /**
-   * Renews a lock that was {@linkplain DistributedLock#handOver handed over}, and returns it as a
-   * fixed lock. Everyone who adopts one ticket holds the same lock, so deduplicate its message
-   * first.
+   * Takes over a lock that was {@linkplain DistributedLock#handOver handed over}, with a new token,
+   * a higher fencing token and a fixed lease.
    *
-   * @throws LeaseLostException if the lock has expired or was released. It is never granted anew.
+   * @throws LeaseLostException if the ticket no longer holds the lock, with the reason {@code
+   *     ADOPTED} if another caller was first
+   * @throws CallException if the call failed. It is rolled back, so the ticket can be used again.
    * @throws IllegalArgumentException if the ticket is malformed
    */
   public DistributedLock adoptLock(String ticket) {
-    return DistributedLock.adopt(session, ticket);
+    return adoptLock(ticket, AdoptOptions.defaults());
+  }
+
+  /** Like {@link #adoptLock(String)}, with a holder name, another lease or automatic renewal. */
+  public DistributedLock adoptLock(String ticket, AdoptOptions options) {
+    return DistributedLock.adopt(session, ticket, options);
   }
 
   /**

@@ -103,19 +103,21 @@ public final class DistributedLock extends Lease implements Fenceable {
     return session.hold(lock, rollback);
   }
 
-  static DistributedLock adopt(Session session, String ticket) {
-    AcquireLockRequest request = LockTicket.parse(ticket, session.tenant);
-    var call = renewCall(session, request, null);
-    Renewed renewed = renewed(call.send(0, false));
-    var clock = new LeaseClock(session, call.sentAt, Durations.nanos(renewed.getLeaseLeft()));
-    var renewer = new Renewer(session, renewal(request).build(), clock, 0);
+  static DistributedLock adopt(Session session, String ticket, AdoptOptions options) {
+    var transfer = new LockTransfer(session, LockTicket.parse(ticket, session.tenant), options);
+    var grant = transfer.send();
+    LockAcquired acquired = grant.response().getAcquired();
+    var renewer = new Renewer(session, renewal(transfer.lock).build(), grant.clock(), 0);
     var lock =
         new DistributedLock(
-            session, request, renewer, renewed.getFencingToken(), request.getTenant(), true);
+            session,
+            transfer.lock,
+            renewer,
+            acquired.getFencingToken(),
+            acquired.getTenant(),
+            !options.renews);
     lock.isDelivered = true;
-    // No rollback: another worker may adopt the lock with the same ticket.
-    session.hold(lock, () -> {}).checkHeld();
-    return lock;
+    return session.hold(lock, transfer::rollBack);
   }
 
   /** The name as it was sent, which may be a digest; see {@link LockOptions#resource}. */

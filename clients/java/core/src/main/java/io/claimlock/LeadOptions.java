@@ -27,7 +27,7 @@ public final class LeadOptions {
       throw new IllegalArgumentException("a lock in an election must not set fixedLease");
     }
     var leased = lock.request.hasLease() ? lock : lock.lease(Duration.ofSeconds(15));
-    return new LeadOptions(leased, 30 * Durations.SECOND, Election::warn);
+    return new LeadOptions(leased.standby(), 30 * Durations.SECOND, Election::warn);
   }
 
   /** How long to keep renewing for cancelled work that has not returned. Default: 30 s. */

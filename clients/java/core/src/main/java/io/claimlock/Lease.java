@@ -41,6 +41,7 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
   public void checkHeld() {
     LeaseLostException loss = renewer.clock.loss();
     if (loss != null) {
+      renewer.clock.recordExpiry();
       // A new instance, because try-with-resources cannot suppress an exception with itself.
       throw new LeaseLostException(loss);
     }

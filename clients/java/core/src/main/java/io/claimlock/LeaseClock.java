@@ -22,6 +22,7 @@ final class LeaseClock {
   private long expiresAt;
   private long limit = NEVER;
   private boolean isStopped;
+  private boolean hasExpired;
   private LeaseLostException loss;
   private CompletableFuture<LeaseLostException> whenLost;
   private Future<?> timer;
@@ -45,11 +46,19 @@ final class LeaseClock {
     if (now() >= validUntil() && loss == null && !isStopped) {
       var reason = LeaseLostException.Reason.NOT_RENEWED;
       lose(new LeaseLostException(reason, "no renewal succeeded in time"));
+      hasExpired = true;
       if (!isExpiryPlanned.getAsBoolean()) {
-        span.record("unconfirmed");
+        recordExpiry();
       }
     }
     return loss;
+  }
+
+  /** Even a planned expiry is a loss if the holder uses the lease afterwards. */
+  synchronized void recordExpiry() {
+    if (hasExpired) {
+      span.record("unconfirmed");
+    }
   }
 
   /** Whether the lease is neither lost nor ended by its holder. */

@@ -20,7 +20,9 @@ public final class LeaseLostException extends ClaimlockException {
     /** It expired on the client's clock, because no renewal succeeded in time. */
     NOT_RENEWED,
     /** A reason that this client does not know. */
-    UNKNOWN
+    UNKNOWN,
+    /** Another caller adopted the lock's ticket. */
+    ADOPTED
   }
 
   private final Reason reason;
@@ -48,6 +50,7 @@ public final class LeaseLostException extends ClaimlockException {
           case LOSS_REASON_FORCED -> Reason.FORCED;
           case LOSS_REASON_COMPLETED -> Reason.COMPLETED;
           case LOSS_REASON_LEASE_OVER -> Reason.LEASE_OVER;
+          case LOSS_REASON_ADOPTED -> Reason.ADOPTED;
           default -> Reason.UNKNOWN;
         };
     return new LeaseLostException(reason, lost.getDetail());

@@ -205,6 +205,7 @@ public final class LockGroup implements AutoCloseable, Fenceable {
   /** Throws {@link LeaseLostException} if any lock was lost. Call it before each side effect. */
   public void checkHeld() {
     if (isLost()) {
+      locks.forEach(lock -> lock.renewer.clock.recordExpiry());
       throw new LeaseLostException(loss);
     }
   }

@@ -30,7 +30,7 @@ public final class LockOptions {
    */
   public static LockOptions resource(String resource) {
     var request = AcquireLockRequest.newBuilder().setResource(Names.ofLock(resource));
-    return new LockOptions(resource, request, false, false);
+    return new LockOptions(resource, request.setMonitorWait(true), false, false);
   }
 
   /** How long the lock remains valid without a renewal. Default: 30 s. */
@@ -43,12 +43,20 @@ public final class LockOptions {
    * lock. Unless it is closed, the lock outlives its handle, its client and its process.
    */
   public LockOptions fixedLease(Duration lease) {
-    return new LockOptions(name, lease(lease).request.toBuilder(), endOnClose, true);
+    return new LockOptions(name, lease(lease).standby().request.toBuilder(), endOnClose, true);
   }
 
   /** How long to wait in the FIFO queue, at most 1 h. Default: no wait. */
   public LockOptions maxWait(Duration wait) {
     return with(request.toBuilder().setWait(Durations.toProto(wait)));
+  }
+
+  /**
+   * Marks a wait that is meant to be long, so that it raises no alert for a stuck holder. A {@link
+   * #fixedLease} and an election imply it.
+   */
+  public LockOptions standby() {
+    return with(request.toBuilder().setMonitorWait(false));
   }
 
   /** Shares the lock among at most this many holders, or any number if 0. */

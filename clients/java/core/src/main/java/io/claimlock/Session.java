@@ -78,6 +78,7 @@ final class Session {
   /**
    * Requests a lease, and rolls it back in the background if the outcome is unknown.
    *
+   * @param wait null for a transfer, which neither waits nor counts as new work
    * @param leaseLeft returns null if a response is not a grant, and throws if it is unknown
    */
   <Q extends Message, R> Grant<R> request(
@@ -86,7 +87,7 @@ final class Session {
       throw Rpc.closed();
     }
     try {
-      R response = call.send(nanos(wait), nanos(wait) == 0);
+      R response = wait == null ? call.send(0, false) : call.send(nanos(wait), nanos(wait) == 0);
       Duration left = leaseLeft.apply(response);
       if (left != null && now() - call.sentAt > nanos(left) / 3) {
         // After a long wait or a slow response, it is not known when the lease began. A repeated

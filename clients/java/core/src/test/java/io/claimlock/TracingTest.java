@@ -90,6 +90,13 @@ class TracingTest implements SpanProcessor {
               awaitLoss(lock);
             }),
         row(
+            "AcquireLock unconfirmed",
+            (client, server) -> {
+              var lock = client.lock(FIXED);
+              awaitLoss(lock);
+              assertThatThrownBy(lock::close).isInstanceOf(LeaseLostException.class);
+            }),
+        row(
             "AcquireLock forced ReleaseLock",
             (client, server) -> {
               var lock = client.lock(LOCK);

@@ -7,6 +7,7 @@ import com.google.protobuf.ByteString;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.Message;
 import com.google.protobuf.util.JsonFormat;
+import io.claimlock.AdoptOptions;
 import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
 import io.claimlock.LockOptions;
@@ -80,6 +81,7 @@ record Command(JsonObject json) {
             case "holdAtLeastMs" -> options.holdAtLeast(duration(name));
             case "lockDelayMs" -> options.lockDelay(duration(name));
             case "endOnClose" -> json.get(name).getAsBoolean() ? options.endOnClose() : options;
+            case "standby" -> json.get(name).getAsBoolean() ? options.standby() : options;
             default -> options;
           };
     }
@@ -90,6 +92,12 @@ record Command(JsonObject json) {
       throw new IllegalArgumentException("a fixed lease needs leaseMs");
     }
     return options.fixedLease(duration("leaseMs"));
+  }
+
+  AdoptOptions adoptOptions() {
+    var options = AdoptOptions.defaults().holder(text("holder"));
+    options = has("leaseMs") ? options.lease(duration("leaseMs")) : options;
+    return text("renew").equals("true") ? options.renew() : options;
   }
 
   LockOptions memberOptions(JsonElement resource) {

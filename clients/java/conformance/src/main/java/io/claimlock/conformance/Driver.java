@@ -288,7 +288,9 @@ public final class Driver {
     try {
       boolean adopts = command.text("do").equals("adopt");
       var lock =
-          adopts ? client.adoptLock(command.text("ticket")) : client.lock(command.lockOptions());
+          adopts
+              ? client.adoptLock(command.text("ticket"), command.adoptOptions())
+              : client.lock(command.lockOptions());
       var acquired = grant(command, lock);
       acquired.put("outcome", "acquired");
       return acquired;

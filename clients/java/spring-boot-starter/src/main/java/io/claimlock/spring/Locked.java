@@ -28,6 +28,9 @@ public @interface Locked {
 
   String maxWait() default "";
 
+  /** See {@link io.claimlock.LockOptions#standby}. */
+  boolean standby() default false;
+
   /** Required for a cron job: set it above the clock difference between your instances. */
   String holdAtLeast() default "";
 

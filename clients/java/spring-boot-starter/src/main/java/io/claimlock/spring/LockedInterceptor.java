@@ -28,6 +28,7 @@ record LockedInterceptor(Supplier<Claimlock> client) implements MethodIntercepto
     options = with(options, LockOptions::maxWait, locked.maxWait());
     options = with(options, LockOptions::holdAtLeast, locked.holdAtLeast());
     options = with(options, LockOptions::lockDelay, locked.lockDelay());
+    options = locked.standby() ? options.standby() : options;
     DistributedLock lock;
     try {
       lock = client.get().lock(options);

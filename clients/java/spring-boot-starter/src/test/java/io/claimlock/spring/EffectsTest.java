@@ -722,7 +722,7 @@ class EffectsTest {
       assertThatThrownBy(() -> Driver.JDBC.fenced(first)).hasMessageContaining("RELEASED");
       Driver.JDBC.fenced(adopted);
       assertThat(jdbc.queryForList(query, Long.class, hashed))
-          .containsExactly(first.fencingToken());
+          .containsExactly(adopted.fencingToken());
     }
   }
 
