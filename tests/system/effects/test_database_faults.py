@@ -128,12 +128,12 @@ def assert_finished(shop, worker, keys):
 
 @pytest.mark.parametrize("lost", ["reply", "commit", "request"])
 def test_lost_reply(shop, worker, proxy, stages, key, lost):
-    keys, stage = {point: f"{point}-{key}" for point in STATEMENTS}, stages()
+    keys, stage, late_writes = {point: f"{point}-{key}" for point in STATEMENTS}, stages(), stages()
     for point, key in keys.items():
         decline_at(shop, key, point)
         proxy.faults[f"{point} {key}"] = lost
         if lost == "request":
-            stage.stop(key, point)
+            (late_writes if point in ("withdraw", "record") else stage).stop(key, point)
     # The first mark must fail, and not commit, for there to be a withdrawal.
     unsent = stages()
     unsent.stop(keys["withdraw"], "unsent")
@@ -141,6 +141,8 @@ def test_lost_reply(shop, worker, proxy, stages, key, lost):
 
     replies = [stage.post(worker, key) for key in keys.values()]
     until(lambda: list(proxy.faults), lambda armed: not armed)
+    # A client retries one late write at a time, so a stopped one could block the withdrawal below.
+    late_writes.release()
     if lost == "request":
         # The delayed intent arrives after its withdrawal.
         until(lambda: shop.column("SELECT unsent FROM claimlock_effects WHERE key = %s", keys["intend"]), any)
