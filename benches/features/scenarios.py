@@ -62,7 +62,7 @@ async def locks(t: Trial, is_fixed: bool = False, is_handed_over: bool = False) 
         if is_handed_over:
             ticket = (await t.interface.do("handOver", name))["ticket"]
             adopted = await t.expect("acquired", "adopt", name := t.name(), ticket=ticket)
-            assert adopted["fencingToken"] == lock["fencingToken"]
+            assert int(adopted["fencingToken"]) > int(lock["fencingToken"])
         elif is_fixed:
             await t.expect("renewed", "renew", name)
         await t.expect("released", "release", name)

@@ -127,7 +127,7 @@ impl Client {
         if lock.hold.is_fixed {
             return Err(Status::invalid_argument("an election cannot have a fixed lease").into());
         }
-        let mut lock = lock.clone().wait(Duration::MAX);
+        let mut lock = lock.clone().wait(Duration::MAX).standby(true);
         lock.message
             .lease
             .get_or_insert(time::to_wire(DEFAULT_LEASE));

@@ -7,7 +7,7 @@ use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::DEFAULT_LEASE;
 use crate::proto;
 use crate::proto::lease_ref::Kind;
-use crate::{Client, time};
+use crate::{Client, hand_over, time};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,7 @@ pub(crate) fn release_request(
     }
 }
 
-pub(crate) fn renewal_request(acquisition: &proto::AcquireLockRequest) -> proto::RenewLockRequest {
+fn renewal_request(acquisition: &proto::AcquireLockRequest) -> proto::RenewLockRequest {
     proto::RenewLockRequest {
         tenant: acquisition.tenant.clone(),
         resource: acquisition.resource.clone(),
@@ -56,6 +56,8 @@ pub struct HeldLock {
     pub(crate) message: proto::AcquireLockRequest,
     pub(crate) granted: proto::LockAcquired,
     pub(crate) renewer: Option<RenewalHandle>,
+    /// Set if the lock was adopted.
+    pub(crate) transfer: Option<Box<proto::TransferLockRequest>>,
     #[cfg(feature = "effects")]
     pub(crate) fence_idle_timeout: Option<Duration>,
 }
@@ -78,13 +80,15 @@ impl HeldLock {
             message,
             granted,
             renewer: None,
+            transfer: None,
             #[cfg(feature = "effects")]
             fence_idle_timeout: options.fence_idle_timeout,
         };
-        held.renewer = Some(match options.is_fixed {
+        let renewer = match options.is_fixed {
             true => RenewalHandle::fixed(until),
             false => held.start_renewing(until, options.end_on_close),
-        });
+        };
+        held.renewer = Some(renewer.traced(client.loss_trace(held.fencing_token())));
         held
     }
 
@@ -111,7 +115,6 @@ impl HeldLock {
             let renewal = renewal.clone();
             async move { parse_renewal(client.rpc().renew_lock(renewal).await?) }
         })
-        .traced(self.client.loss_trace(self.granted.fencing_token))
     }
 
     pub(crate) fn lease(&self) -> Duration {
@@ -234,12 +237,19 @@ impl HeldLock {
         self.renewer = None;
     }
 
-    /// Releases the lock in the background, even if it is lost. Use it only if the work has not
+    /// Releases the lock in the background, even if it is lost. An adopted lock goes back to its
+    /// ticket instead, or is left to expire if it has been renewed. Use it only if the work has not
     /// started.
     pub fn roll_back(&self) {
         self.lease_handle().leave();
-        let releasing = release(self.client.clone(), release_request(&self.message));
-        self.client.in_background(releasing);
+        let client = self.client.clone();
+        if let Some(transfer) = self.transfer.clone() {
+            self.client
+                .in_background(hand_over::roll_back(client, *transfer));
+        } else {
+            self.client
+                .in_background(release(client, release_request(&self.message)));
+        }
     }
 
     /// Releases the lock. Returns the remaining `hold_at_least` time, or the [`Loss`] if the lock

@@ -95,6 +95,7 @@ pub use claim::{Attempt, Claim};
 pub use client::Client;
 pub use election::{LeadError, Observer};
 pub use failure::{Failure, FailureKind};
+pub use hand_over::Adoption;
 pub use held_lock::HeldLock;
 pub use idempotent::{Idempotency, IdempotentError, WorkError};
 pub use lease::LeaseHandle;

@@ -36,10 +36,11 @@ pub struct Lock {
     /// The name as the caller gave it.
     pub(crate) name: String,
     wait: Duration,
+    is_standby: bool,
     pub(crate) hold: HoldOptions,
 }
 
-/// Gives access to every field, such as the tenant. The message's `wait` is ignored.
+/// Gives access to every field, such as the tenant. The message's `wait` and `monitor_wait` are ignored.
 impl From<proto::AcquireLockRequest> for Lock {
     fn from(mut message: proto::AcquireLockRequest) -> Self {
         let sent = resource_name(&message.resource);
@@ -93,6 +94,13 @@ impl Lock {
     /// queue every hour.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
+        self
+    }
+
+    /// Declares that a long wait is normal, so that it does not raise the alert for a stuck holder.
+    /// The wait of an election or of a fixed lease never does.
+    pub fn standby(mut self, standby: bool) -> Self {
+        self.is_standby = standby;
         self
     }
 
@@ -171,7 +179,7 @@ impl Lock {
         let options = |lock: &Self| {
             let mut message = lock.message.clone();
             message.set_mode(message.mode().max(LockMode::Exclusive));
-            (message, lock.hold)
+            (message, lock.is_standby, lock.hold)
         };
         options(self) == options(other)
     }
@@ -314,6 +322,8 @@ impl Client {
         let mut first = None;
         loop {
             message.wait = wait.next_wait();
+            message.monitor_wait =
+                message.wait.is_some() && !lock.is_standby && !lock.hold.is_fixed;
             let sent = Instant::now();
             let is_new_work = lock.wait.is_zero() && first.is_none();
             let client = self.with_load_shedding(self.sheds_load && is_new_work);

@@ -69,18 +69,25 @@ async fn calls_and_losses_join_current_span() {
     let acquire = || super::acquire(&unary, &request).instrument(span.clone());
     acquire().await.release().await.unwrap().unwrap();
     let held = acquire().await;
+    // Of two fixed leases, only the one whose guard outlives it is lost.
+    let fixed = |name| Lock::new(name).fixed_lease(Duration::from_secs(2));
+    let (throttle, hung) = (fixed("throttle"), fixed("hung"));
+    let acquire = |request| super::acquire(&unary, request).instrument(span.clone());
+    acquire(&throttle).await.leave();
+    let hung = acquire(&hung).await;
     server.terminate().await;
-    held.lost().await;
-    drop(held);
+    for lock in [held, hung] {
+        lock.lost().await;
+    }
     let mut spans = own.0.lock().unwrap().clone();
     spans.retain(|it| it.name == "lease lost");
-    let [lost] = spans.try_into().unwrap();
-    assert_eq!(
-        (lost.parent_span_id, lost.status),
-        (holder, Status::error(""))
-    );
-    assert!(
-        lost.attributes
-            .contains(&KeyValue::new("claimlock.loss_reason", "unconfirmed"))
-    );
+    assert_eq!(spans.len(), 2);
+    for lost in spans {
+        assert_eq!(
+            (lost.parent_span_id, lost.status),
+            (holder, Status::error(""))
+        );
+        let reason = KeyValue::new("claimlock.loss_reason", "unconfirmed");
+        assert!(lost.attributes.contains(&reason));
+    }
 }

@@ -75,15 +75,19 @@
 - name: adoption gives a new ticket for the next stage
   alsoOnQuorum: true
   steps:
-    - do: tryLock
-      with: {as: a, resource: r, token: handed-over-token, mode: SHARED, leaseMs: 40000, renew: false}
-      ok: {outcome: acquired}
-    - {do: handOver, with: {of: a}, ok: {ticket: &shared "lock1:default:shared:40000:handed-over-token:r"}}
-    - {do: adopt, with: {as: b, ticket: *shared, leaseMs: 50000}, ok: {outcome: acquired, token: {$save: token}, fencingToken: {$save: fence}}}
-    - {do: handOver, with: {of: b}, ok: {ticket: &next "lock1:default:shared:50000:${token}:r"}}
-    - {do: adopt, with: {as: c, ticket: *shared}, ok: {outcome: lost, reason: ADOPTED}}
-    - {do: adopt, with: {as: c, ticket: *next}, ok: {outcome: acquired, fencingToken: {$above: "${fence}"}}}
-    - {direct: GetLock, with: {resource: r}, ok: {lock: {holders: [{mode: LOCK_MODE_SHARED, leaseLeft: {$above: 40000}}]}}}
+    - *web
+    - {do: adopt, with: {as: a, ticket: *ticket, leaseMs: 55000}, ok: {outcome: acquired, token: {$save: token}, fencingToken: {$save: fence}}}
+    - {do: handOver, with: {of: a}, ok: {ticket: &next "lock1:default:exclusive:55000:${token}:r"}}
+    - {do: adopt, with: {as: b, ticket: *ticket}, ok: {outcome: lost, reason: ADOPTED}}
+    - {do: adopt, with: {as: b, ticket: *next}, ok: {outcome: acquired, fencingToken: {$above: "${fence}"}}}
+
+- name: adoption keeps the mode
+  steps:
+    - {do: tryLock, with: {as: a, resource: r, token: handed-over-token, mode: SHARED, leaseMs: 50000, renew: false}, ok: {outcome: acquired}}
+    - {do: handOver, with: {of: a}, ok: {ticket: &shared "lock1:default:shared:50000:handed-over-token:r"}}
+    - {do: adopt, with: {as: b, ticket: *shared}, ok: {outcome: acquired, token: {$save: token}}}
+    - {do: handOver, with: {of: b}, ok: {ticket: "lock1:default:shared:50000:${token}:r"}}
+    - {direct: GetLock, with: {resource: r}, ok: {lock: {holders: [{mode: LOCK_MODE_SHARED}]}}}
 
 - name: adoption refuses a malformed ticket
   steps:

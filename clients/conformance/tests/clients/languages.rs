@@ -110,7 +110,8 @@ pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) 
     assert_eq!(downstream_keys.len(), 1, "{downstream_keys:?}");
 
     let fixed = json!({"as": "f", "resource": "é", "leaseMs": 120_000, "renew": false});
-    let granted = call(&mut clients[0].1, "tryLock", fixed).await;
+    let fence = |grant: &Value| -> i64 { grant["fencingToken"].as_str().unwrap().parse().unwrap() };
+    let mut granted = call(&mut clients[0].1, "tryLock", fixed).await;
     let mut handed = call(&mut clients[0].1, "handOver", json!({"of": "f"})).await;
     for (name, driver) in clients.iter_mut().rev() {
         let adopted = call(
@@ -119,7 +120,8 @@ pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) 
             json!({"as": "g", "ticket": handed["ticket"]}),
         )
         .await;
-        assert_eq!(adopted, granted, "{name}");
+        assert!(fence(&adopted) > fence(&granted), "{name}: {adopted}");
+        granted = adopted;
         handed = call(driver, "handOver", json!({"of": "g"})).await;
     }
 
@@ -131,7 +133,7 @@ pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) 
             .get_disjoint_mut([turn % count, (turn + 1) % count])
             .unwrap();
         let granted = result(holder, waiting).await;
-        let fencing_token: i64 = granted["fencingToken"].as_str().unwrap().parse().unwrap();
+        let fencing_token = fence(&granted);
         assert!(fencing_token > last_fencing_token, "{name}: {granted}");
         last_fencing_token = fencing_token;
 

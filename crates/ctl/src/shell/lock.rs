@@ -80,6 +80,10 @@ pub struct LockCommand {
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = any_duration)]
     wait: Duration,
 
+    /// Do not count the wait toward the alert for a stuck holder, because a long wait is normal
+    #[arg(long, requires = "wait")]
+    standby: bool,
+
     /// Acquire a shared lock instead of an exclusive one
     #[arg(long)]
     shared: bool,
@@ -136,7 +140,7 @@ impl LockCommand {
     }
 
     fn lock(&self, resource: &str) -> Lock {
-        let mut lock = self.job.lock(resource);
+        let mut lock = self.job.lock(resource).standby(self.standby);
         if self.shared {
             lock = lock.mode(Mode::Shared);
         }

@@ -6,9 +6,9 @@ use crate::handles::{Action, Actions, Handle, Handles, Reply};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use claimlock_client::{
-    Acquisition, Attempt, Claim, Client, Completion, Effect, Failure, HeldLock, Idempotency,
-    IdempotentError, Lock, LockError, Loss, Mode, Policy, Request, Response, WorkError,
-    json as wire,
+    Acquisition, Adoption, Attempt, Claim, Client, Completion, Effect, Failure, HeldLock,
+    Idempotency, IdempotentError, Lock, LockError, Loss, Mode, Policy, Request, Response,
+    WorkError, json as wire,
 };
 use claimlock_conformance::calls::{by_name, errors};
 use serde_json::{Map, Value, json};
@@ -83,11 +83,7 @@ impl Driver {
             "begin" => self.begin(arguments).await,
             "idempotent" => self.idempotent(arguments).await,
             "tryLock" | "lock" => self.lock(arguments).await,
-            "adopt" => match self.client.adopt_lock(arguments.text("ticket")?).await {
-                Ok(Ok(lock)) => self.acquired(lock, arguments),
-                Ok(Err(loss)) => Ok(lost(&loss)),
-                Err(failure) => Err(errors::failure(&failure)),
-            },
+            "adopt" => self.adopt(arguments).await,
             "withLock" => self.with_lock(arguments).await,
             "lockAll" => self.lock_all(arguments).await,
             "lead" => self.lead(arguments).await,
@@ -231,6 +227,21 @@ impl Driver {
                 }))
             }
             Ok(Acquisition::Lost(loss)) => Ok(lost(&loss)),
+            Err(failure) => Err(errors::failure(&failure)),
+        }
+    }
+
+    async fn adopt(&self, arguments: Arguments<'_>) -> Reply {
+        let mut options = Adoption::default()
+            .holder(arguments.text("holder").unwrap_or_default())
+            .renew(arguments.0["renew"] == true);
+        if let Some(lease) = arguments.duration("leaseMs") {
+            options = options.lease(lease);
+        }
+        let ticket = arguments.text("ticket")?;
+        match self.client.adopt_lock_with(ticket, &options).await {
+            Ok(Ok(lock)) => self.acquired(lock, arguments),
+            Ok(Err(loss)) => Ok(lost(&loss)),
             Err(failure) => Err(errors::failure(&failure)),
         }
     }
@@ -589,6 +600,7 @@ impl<'a> Arguments<'a> {
                     let lease = self.duration("leaseMs");
                     lock.fixed_lease(lease.ok_or_else(|| invalid("leaseMs is missing"))?)
                 }
+                "standby" => lock.standby(value == true),
                 "endOnClose" => lock.end_on_close(value == true),
                 _ => lock,
             };
