@@ -15,6 +15,7 @@ use crate::{Client, time};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -130,6 +131,8 @@ calls! {
     renew_lock(RenewLockRequest) -> RenewLockResponse at CoordinationServiceClient or RenewLock;
     /// Releases a lock.
     release_lock(ReleaseLockRequest) -> ReleaseLockResponse at CoordinationServiceClient or ReleaseLock;
+    /// Moves a held lock to a new token.
+    transfer_lock(TransferLockRequest) -> TransferLockResponse at CoordinationServiceClient;
     /// Returns a lock's exclusive holder, optionally waiting for it to change.
     watch_lock(WatchLockRequest) -> WatchLockResponse at CoordinationServiceClient + wait;
     /// Inspects a claim (admin API).
@@ -144,6 +147,8 @@ calls! {
     list_uncertain_claims(ListUncertainClaimsRequest) -> ListUncertainClaimsResponse at AdminServiceClient;
     /// Resolves or extends a claim if its etag still matches (admin API).
     resolve_inspected_claim(ResolveInspectedClaimRequest) -> ResolveInspectedClaimResponse at AdminServiceClient;
+    /// Ends a running claim (admin API).
+    end_claim(EndClaimRequest) -> EndClaimResponse at AdminServiceClient;
     /// Inspects a lock (admin API).
     get_lock(GetLockRequest) -> GetLockResponse at AdminServiceClient;
     /// Lists one page of locks (admin API).
@@ -174,6 +179,12 @@ impl Client {
     ///
     /// Fails if the server is unreachable.
     pub async fn health(&self) -> Result<Health, Failure> {
+        Ok(self.health_with_metadata().await?.0)
+    }
+
+    /// For `claimlock doctor`.
+    #[doc(hidden)]
+    pub async fn health_with_metadata(&self) -> Result<(Health, MetadataMap), Failure> {
         let deadline = time::later(Instant::now(), self.call_timeout);
         let request = HealthCheckRequest::default();
         let response = self.call_unary(
@@ -189,10 +200,11 @@ impl Client {
             return Err(Failure::probe_port(self.endpoint()));
         }
         let version = response.metadata().get("claimlock-version");
-        Ok(Health {
+        let health = Health {
             version: version.and_then(|version| Some(version.to_str().ok()?.to_owned())),
-            serving: response.into_inner().status() == ServingStatus::Serving,
-        })
+            serving: response.get_ref().status() == ServingStatus::Serving,
+        };
+        Ok((health, response.into_parts().0))
     }
 
     /// Retries until a response arrives, or the server has been unavailable or the tenant over

@@ -37,7 +37,7 @@ LATE_CHANGE_BY_HOLDER: LateChange
 LATE_CHANGE_BY_OPERATOR: LateChange
 
 class ClaimInfo(_message.Message):
-    __slots__ = ("tenant", "scope", "key", "operation", "state", "attempt", "fencing_token", "holder", "on_lease_over", "claimed_at", "renewed_at", "completed_at", "lease_left", "retention_left", "response_status", "response_bytes", "checkpoint_bytes", "taken_over", "abandon_reason", "trace_id")
+    __slots__ = ("tenant", "scope", "key", "operation", "state", "attempt", "fencing_token", "holder", "on_lease_over", "claimed_at", "renewed_at", "completed_at", "lease_left", "retention_left", "response_status", "response_bytes", "checkpoint_bytes", "taken_over", "abandon_reason", "trace_id", "ended_by_operator")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,7 @@ class ClaimInfo(_message.Message):
     TAKEN_OVER_FIELD_NUMBER: _ClassVar[int]
     ABANDON_REASON_FIELD_NUMBER: _ClassVar[int]
     TRACE_ID_FIELD_NUMBER: _ClassVar[int]
+    ENDED_BY_OPERATOR_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     scope: str
     key: str
@@ -78,7 +79,8 @@ class ClaimInfo(_message.Message):
     taken_over: bool
     abandon_reason: str
     trace_id: str
-    def __init__(self, tenant: _Optional[str] = ..., scope: _Optional[str] = ..., key: _Optional[str] = ..., operation: _Optional[str] = ..., state: _Optional[_Union[ClaimState, str]] = ..., attempt: _Optional[int] = ..., fencing_token: _Optional[int] = ..., holder: _Optional[str] = ..., on_lease_over: _Optional[_Union[_coordination_pb2.LeaseOverPolicy, str]] = ..., claimed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., renewed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., completed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., retention_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., response_status: _Optional[int] = ..., response_bytes: _Optional[int] = ..., checkpoint_bytes: _Optional[int] = ..., taken_over: _Optional[bool] = ..., abandon_reason: _Optional[str] = ..., trace_id: _Optional[str] = ...) -> None: ...
+    ended_by_operator: bool
+    def __init__(self, tenant: _Optional[str] = ..., scope: _Optional[str] = ..., key: _Optional[str] = ..., operation: _Optional[str] = ..., state: _Optional[_Union[ClaimState, str]] = ..., attempt: _Optional[int] = ..., fencing_token: _Optional[int] = ..., holder: _Optional[str] = ..., on_lease_over: _Optional[_Union[_coordination_pb2.LeaseOverPolicy, str]] = ..., claimed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., renewed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., completed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., retention_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., response_status: _Optional[int] = ..., response_bytes: _Optional[int] = ..., checkpoint_bytes: _Optional[int] = ..., taken_over: _Optional[bool] = ..., abandon_reason: _Optional[str] = ..., trace_id: _Optional[str] = ..., ended_by_operator: _Optional[bool] = ...) -> None: ...
 
 class GetClaimRequest(_message.Message):
     __slots__ = ("tenant", "scope", "key")
@@ -243,6 +245,28 @@ class ResolveInspectedClaimResponse(_message.Message):
     resolved: bool
     claim: ClaimInfo
     def __init__(self, resolved: _Optional[bool] = ..., claim: _Optional[_Union[ClaimInfo, _Mapping]] = ...) -> None: ...
+
+class EndClaimRequest(_message.Message):
+    __slots__ = ("tenant", "scope", "key", "fencing_token", "reason")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    scope: str
+    key: str
+    fencing_token: int
+    reason: str
+    def __init__(self, tenant: _Optional[str] = ..., scope: _Optional[str] = ..., key: _Optional[str] = ..., fencing_token: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class EndClaimResponse(_message.Message):
+    __slots__ = ("ended", "claim")
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    ended: bool
+    claim: ClaimInfo
+    def __init__(self, ended: _Optional[bool] = ..., claim: _Optional[_Union[ClaimInfo, _Mapping]] = ...) -> None: ...
 
 class LockInfo(_message.Message):
     __slots__ = ("tenant", "resource", "holders", "queue_length", "fencing_token", "free_in")

@@ -66,6 +66,11 @@ class AdminServiceStub:
                 request_serializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimRequest.SerializeToString,
                 response_deserializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimResponse.FromString,
                 _registered_method=True)
+        self.EndClaim = channel.unary_unary(
+                '/claimlock.v1.AdminService/EndClaim',
+                request_serializer=claimlock_dot_v1_dot_admin__pb2.EndClaimRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_admin__pb2.EndClaimResponse.FromString,
+                _registered_method=True)
         self.GetLock = channel.unary_unary(
                 '/claimlock.v1.AdminService/GetLock',
                 request_serializer=claimlock_dot_v1_dot_admin__pb2.GetLockRequest.SerializeToString,
@@ -142,6 +147,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EndClaim(self, request, context):
+        """Ends a running claim, like an Abandon with effect UNKNOWN that takes effect when the current
+        lease expires. The holder is notified and cannot renew, but can complete until a takeover.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetLock(self, request, context):
         """Returns the state of one lock.
         """
@@ -209,6 +222,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ResolveInspectedClaim,
                     request_deserializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimRequest.FromString,
                     response_serializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimResponse.SerializeToString,
+            ),
+            'EndClaim': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndClaim,
+                    request_deserializer=claimlock_dot_v1_dot_admin__pb2.EndClaimRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_admin__pb2.EndClaimResponse.SerializeToString,
             ),
             'GetLock': grpc.unary_unary_rpc_method_handler(
                     servicer.GetLock,
@@ -400,6 +418,33 @@ class AdminService:
             '/claimlock.v1.AdminService/ResolveInspectedClaim',
             claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimRequest.SerializeToString,
             claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EndClaim(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.AdminService/EndClaim',
+            claimlock_dot_v1_dot_admin__pb2.EndClaimRequest.SerializeToString,
+            claimlock_dot_v1_dot_admin__pb2.EndClaimResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,7 @@ class LossReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LOSS_REASON_FORCED: _ClassVar[LossReason]
     LOSS_REASON_COMPLETED: _ClassVar[LossReason]
     LOSS_REASON_LEASE_OVER: _ClassVar[LossReason]
+    LOSS_REASON_ADOPTED: _ClassVar[LossReason]
 LEASE_OVER_POLICY_UNSPECIFIED: LeaseOverPolicy
 LEASE_OVER_POLICY_TAKE_OVER: LeaseOverPolicy
 LEASE_OVER_POLICY_MARK_UNCERTAIN: LeaseOverPolicy
@@ -54,6 +55,7 @@ LOSS_REASON_RELEASED: LossReason
 LOSS_REASON_FORCED: LossReason
 LOSS_REASON_COMPLETED: LossReason
 LOSS_REASON_LEASE_OVER: LossReason
+LOSS_REASON_ADOPTED: LossReason
 
 class ClaimRequest(_message.Message):
     __slots__ = ("tenant", "scope", "key", "operation", "fingerprint", "body", "json_body", "claim_token", "holder", "lease", "retention", "wait", "on_lease_over")
@@ -278,7 +280,7 @@ class Abandoned(_message.Message):
     def __init__(self) -> None: ...
 
 class AcquireLockRequest(_message.Message):
-    __slots__ = ("tenant", "resource", "lock_token", "holder", "lease", "wait", "mode", "max_holders", "hold_at_least", "lock_delay", "default_lock_delay")
+    __slots__ = ("tenant", "resource", "lock_token", "holder", "lease", "wait", "mode", "max_holders", "hold_at_least", "lock_delay", "default_lock_delay", "monitor_wait")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     RESOURCE_FIELD_NUMBER: _ClassVar[int]
     LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -290,6 +292,7 @@ class AcquireLockRequest(_message.Message):
     HOLD_AT_LEAST_FIELD_NUMBER: _ClassVar[int]
     LOCK_DELAY_FIELD_NUMBER: _ClassVar[int]
     DEFAULT_LOCK_DELAY_FIELD_NUMBER: _ClassVar[int]
+    MONITOR_WAIT_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     resource: str
     lock_token: str
@@ -301,7 +304,8 @@ class AcquireLockRequest(_message.Message):
     hold_at_least: _duration_pb2.Duration
     lock_delay: _duration_pb2.Duration
     default_lock_delay: _duration_pb2.Duration
-    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., mode: _Optional[_Union[LockMode, str]] = ..., max_holders: _Optional[int] = ..., hold_at_least: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., default_lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    monitor_wait: bool
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., mode: _Optional[_Union[LockMode, str]] = ..., max_holders: _Optional[int] = ..., hold_at_least: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., default_lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., monitor_wait: _Optional[bool] = ...) -> None: ...
 
 class AcquireLockResponse(_message.Message):
     __slots__ = ("acquired", "held", "lost")
@@ -400,6 +404,38 @@ class Released(_message.Message):
     FREE_IN_FIELD_NUMBER: _ClassVar[int]
     free_in: _duration_pb2.Duration
     def __init__(self, free_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class TransferLockRequest(_message.Message):
+    __slots__ = ("tenant", "resource", "from_lock_token", "lock_token", "holder", "lease", "roll_back")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_FIELD_NUMBER: _ClassVar[int]
+    FROM_LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    ROLL_BACK_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    resource: str
+    from_lock_token: str
+    lock_token: str
+    holder: str
+    lease: _duration_pb2.Duration
+    roll_back: bool
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., from_lock_token: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., roll_back: _Optional[bool] = ...) -> None: ...
+
+class TransferLockResponse(_message.Message):
+    __slots__ = ("acquired", "lost", "rolled_back")
+    ACQUIRED_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    ROLLED_BACK_FIELD_NUMBER: _ClassVar[int]
+    acquired: LockAcquired
+    lost: Lost
+    rolled_back: RolledBack
+    def __init__(self, acquired: _Optional[_Union[LockAcquired, _Mapping]] = ..., lost: _Optional[_Union[Lost, _Mapping]] = ..., rolled_back: _Optional[_Union[RolledBack, _Mapping]] = ...) -> None: ...
+
+class RolledBack(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class Renewed(_message.Message):
     __slots__ = ("lease_left", "fencing_token")

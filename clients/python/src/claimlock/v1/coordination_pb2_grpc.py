@@ -93,6 +93,11 @@ class CoordinationServiceStub:
                 request_serializer=claimlock_dot_v1_dot_coordination__pb2.ReleaseLockRequest.SerializeToString,
                 response_deserializer=claimlock_dot_v1_dot_coordination__pb2.ReleaseLockResponse.FromString,
                 _registered_method=True)
+        self.TransferLock = channel.unary_unary(
+                '/claimlock.v1.CoordinationService/TransferLock',
+                request_serializer=claimlock_dot_v1_dot_coordination__pb2.TransferLockRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_coordination__pb2.TransferLockResponse.FromString,
+                _registered_method=True)
         self.KeepAlive = channel.stream_stream(
                 '/claimlock.v1.CoordinationService/KeepAlive',
                 request_serializer=claimlock_dot_v1_dot_coordination__pb2.KeepAliveRequest.SerializeToString,
@@ -187,6 +192,15 @@ class CoordinationServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TransferLock(self, request, context):
+        """Moves a held lock to a new token, without freeing it for a waiter. Of several transfers from
+        one token, at most one succeeds. If its result stays unknown, send it with roll_back set, and
+        do not call ReleaseLock, which could free the lock.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def KeepAlive(self, request_iterator, context):
         """Renews many leases over one stream per process, and notifies the client when one is lost.
         Unless end_on_close is set, leases outlive the stream, so the client can reconnect and resume.
@@ -196,8 +210,8 @@ class CoordinationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """Multiplexes the unary RPCs above over one stream, which is much cheaper for clients with
-        hundreds of requests in flight. Responses can arrive in any order.
+        """Multiplexes the unary RPCs above, except TransferLock, over one stream, which is much cheaper
+        for clients with hundreds of requests in flight. Responses can arrive in any order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -248,6 +262,11 @@ def add_CoordinationServiceServicer_to_server(servicer, server):
                     servicer.ReleaseLock,
                     request_deserializer=claimlock_dot_v1_dot_coordination__pb2.ReleaseLockRequest.FromString,
                     response_serializer=claimlock_dot_v1_dot_coordination__pb2.ReleaseLockResponse.SerializeToString,
+            ),
+            'TransferLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.TransferLock,
+                    request_deserializer=claimlock_dot_v1_dot_coordination__pb2.TransferLockRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_coordination__pb2.TransferLockResponse.SerializeToString,
             ),
             'KeepAlive': grpc.stream_stream_rpc_method_handler(
                     servicer.KeepAlive,
@@ -478,6 +497,33 @@ class CoordinationService:
             '/claimlock.v1.CoordinationService/ReleaseLock',
             claimlock_dot_v1_dot_coordination__pb2.ReleaseLockRequest.SerializeToString,
             claimlock_dot_v1_dot_coordination__pb2.ReleaseLockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TransferLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.CoordinationService/TransferLock',
+            claimlock_dot_v1_dot_coordination__pb2.TransferLockRequest.SerializeToString,
+            claimlock_dot_v1_dot_coordination__pb2.TransferLockResponse.FromString,
             options,
             channel_credentials,
             insecure,
