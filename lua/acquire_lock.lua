@@ -13,7 +13,7 @@
 --   'held', queue_length, changes_at, {holder, fence, mode, acquired_at, lease_end, ...}, {held, ...}}: others hold it, at most
 --     ten of them listed, or others wait for it
 --   'queued', queue_length, changes_at, {...}, {held, ...}, ticket, 1 if it is the first}: the same, and the token waits in turn
---   'lost', reason}: the token is spent: RELEASED, TAKEN_OVER, LEASE_OVER, FORCED
+--   'lost', reason}: the token is spent: RELEASED, TAKEN_OVER, LEASE_OVER, FORCED, ADOPTED
 --   'other_mode'}: the token holds the lock, or waits for it, in another mode
 --   'late'}
 -- The list of {held, ...} says for how long each lease held the lock that was found to be over here.

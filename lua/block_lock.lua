@@ -4,6 +4,7 @@
 -- release ends it. shared/lock_record.lua has the keys.
 --   ARGV[4] token   ARGV[5] fencing token   ARGV[6] mode   ARGV[7] max_holders
 --   ARGV[8] lease left, ms   ARGV[9] time until the lease and lock_delay have ended, ms   ARGV[10] hold_at_least left, ms
+--   ARGV[11] the token that the grant was transferred from, if any
 -- Returns after {now,
 --   'blocked'}: or a surviving holder has at least that lease
 --   'ended'}: the grant is known to have ended
@@ -12,11 +13,20 @@
 local token, fence, mode = ARGV[4], tonumber(ARGV[5]), ARGV[6]
 local lease_end, blocks_until, hold_until = now + ARGV[8] * 1000, now + ARGV[9] * 1000, now + ARGV[10] * 1000
 
+-- If the transfer was lost, its source could be adopted again. It becomes a block too.
+local source = ARGV[11] and holder_of(ARGV[11])
+if source and is_live(source) then
+  spend(ARGV[11], 'A', source[LEASE_END] + memory)
+  source[DELAY], source[LEASE_END] = source[DELAY] + source[LEASE_END] - now, now
+  put(ARGV[11], source)
+  keep()
+end
+
 local h = holder_of(token)
 local _, letter = spent(token, h)
 -- The holder's release arrived after the loss.
 if letter == 'U' then blocks_until = now end
-if letter == 'R' or letter == 'F' or math.max(blocks_until, hold_until) <= now then return {now, 'ended'} end
+if letter == 'R' or letter == 'F' or letter == 'A' or math.max(blocks_until, hold_until) <= now then return {now, 'ended'} end
 
 if is_live(h) then
   -- Its last renewal may be lost.

@@ -7,7 +7,7 @@
 -- Returns after {now,
 --   'released', free_at, held}: free_at is when hold_at_least is over, now if it is not running; held is for how long the lock
 --     was held, -1 to a repeat
---   'lost', reason}: NOT_FOUND, TAKEN_OVER, LEASE_OVER, FORCED
+--   'lost', reason}: NOT_FOUND, TAKEN_OVER, LEASE_OVER, FORCED, ADOPTED
 --   'late'}
 
 local token = ARGV[4]

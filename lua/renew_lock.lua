@@ -5,7 +5,7 @@
 --   ARGV[6] the stream that asks, '' where none does   ARGV[7] when it was asked, microseconds; 0 for none
 -- Returns after {now,
 --   'renewed', lease_end, fence, hold_until, lock_delay, mode, max_holders}
---   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED
+--   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED, ADOPTED
 --   'late'}
 
 local token = ARGV[4]

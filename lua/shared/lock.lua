@@ -54,8 +54,8 @@ local function remove(token, h)
 end
 
 -- Spent tokens are '<letter> <until> <lease_end>'. The letter: R released, F forced, L its lease ended, U never
--- seen before it was released.
-local REASONS = {R = 'RELEASED', F = 'FORCED', U = 'RELEASED'}
+-- seen before it was released, A transferred to another token.
+local REASONS = {R = 'RELEASED', F = 'FORCED', U = 'RELEASED', A = 'ADOPTED'}
 
 local function drop_oldest_spent()
   local all = redis.call('HGETALL', SPENT)
@@ -141,7 +141,9 @@ end
 local function held_for(h) return math.max(0, math.min(now, h[LEASE_END]) - h[ACQUIRED_AT]) end
 
 -- Adds a holder to a list for tracing (src/store/lock_traces.rs). `role` is BLOCKS, EXPIRED or FORCED.
+-- EXPIRED becomes UNUSED for a throttle: a grant that was never renewed or transferred, and lacks a renewed lease's default delay.
 local function add_traced(list, h, role)
+  if role == 'EXPIRED' and h[NONCE] ~= '' and not h[SOURCE_TOKEN] and h[DELAY] == 0 then role = 'UNUSED' end
   local last = #list
   list[last + 1], list[last + 2], list[last + 3], list[last + 4] = h[ORIGIN] or '', h[HOLDER], h[FENCE], role
 end

@@ -20,7 +20,8 @@ local RELEASED = 9                   -- 1 while only hold_at_least runs
 local NONCE, HOLDER = 10, 11
 local GRANTED_BEFORE = 12            -- the previous LAST_GRANT, for a rollback
 local OWNER, OWNED_AT = 13, 14       -- the stream that renews the lease, and the time of its request
-local ORIGIN = 15                    -- the trace ID of the grant, then its span ID if sampled; absent if it was not traced
+local ORIGIN = 15                    -- the trace ID of the grant, then its span ID if sampled; absent or false if it was not traced
+local SOURCE_TOKEN, SOURCE = 16, 17  -- after a transfer, the previous token and its holder, for a rollback
 local EXCLUSIVE = 'EXCLUSIVE'
 
 -- A waiter is a MessagePack array. Append new fields.

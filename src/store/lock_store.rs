@@ -11,7 +11,7 @@ use claimlock_domain::failure::Failure;
 use claimlock_domain::lease::{LeaseName, RenewOutcome};
 use claimlock_domain::lock::{
     AcquireLock, AcquireOutcome, ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo,
-    ReleaseLock, ReleaseOutcome, RenewLock, WaiterInfo,
+    ReleaseLock, ReleaseOutcome, RenewLock, TransferLock, WaiterInfo,
 };
 use claimlock_domain::name::LockId;
 use claimlock_domain::page::Page;
@@ -71,6 +71,8 @@ impl LockStore {
         fn undo_lock(id: &LockId, token: &LockToken, nonce: &Nonce) -> ();
         fn renew_lock(renewal: &RenewLock, stream: Option<StreamRequest>) -> RenewOutcome;
         fn release_lock(release: &ReleaseLock) -> ReleaseOutcome;
+        fn transfer_lock(request: &TransferLock, nonce: &Nonce) -> AcquireOutcome;
+        fn undo_transfer(request: &TransferLock, nonce: Option<&Nonce>) -> ();
         fn get_lock(id: &LockId) -> Option<LockInfo>;
         fn exclusive_holder(id: &LockId) -> Option<HolderInfo>;
         fn list_waiters(id: &LockId) -> Vec<WaiterInfo>;

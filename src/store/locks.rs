@@ -121,16 +121,39 @@ impl Store {
         deadline: Instant,
     ) -> Result<Attempt, Failure> {
         let keys = &keys::lock(&request.id);
+        self.grant_outside_pause(
+            keys,
+            deadline,
+            || self.run_acquire(keys, request, nonce, policy, earlier_wait, deadline),
+            |attempt| matches!(attempt, Attempt::Ended(AcquireOutcome::Acquired(_))),
+            || self.undo_lock(&request.id, &request.token, nonce, deadline),
+        )
+        .await
+    }
+
+    /// Repeats `attempt` until no pause of new grants has overlapped it.
+    pub(super) async fn grant_outside_pause<T, A, U>(
+        &self,
+        keys: &Keys,
+        deadline: Instant,
+        attempt: impl Fn() -> A,
+        is_grant: fn(&T) -> bool,
+        undo: impl Fn() -> U,
+    ) -> Result<T, Failure>
+    where
+        A: Future<Output = Result<T, Failure>>,
+        U: Future<Output = Result<(), Failure>>,
+    {
         loop {
             let since = self.pause_count();
             if self.require_no_pause(keys, Data::LOCKS, since).is_err() {
                 Box::pin(self.wait_out_pause(keys, Data::LOCKS, deadline)).await?;
             }
-            let attempt = self.run_acquire(keys, request, nonce, policy, earlier_wait, deadline);
-            let failure = match attempt.await {
+            let failure = match attempt().await {
                 // Only now, because the blocks of a later pause will include this grant.
-                Ok(Attempt::Ended(AcquireOutcome::Acquired(_)))
-                    if let Err(failure) = self.require_no_pause(keys, Data::LOCKS, since) =>
+                Ok(outcome)
+                    if is_grant(&outcome)
+                        && let Err(failure) = self.require_no_pause(keys, Data::LOCKS, since) =>
                 {
                     failure.in_doubt()
                 }
@@ -139,8 +162,7 @@ impl Store {
             };
             // Redis may have granted it only because it has lost the holder.
             if failure.is_in_doubt() {
-                let undo = self.undo_lock(&request.id, &request.token, nonce, deadline);
-                Box::pin(undo).await.map_err(|_| failure)?;
+                Box::pin(undo()).await.map_err(|_| failure)?;
             }
         }
     }
@@ -199,6 +221,7 @@ impl Store {
                     lease_end: reply.instant(lease_end),
                     lock_delay: duration(request.lock_delay.millis()),
                     hold_until: Instant::now() + duration(request.hold_at_least.millis()),
+                    source: None,
                 };
                 self.history.held_locks.insert(keys, &request.token, hold);
                 self.record_hold_times(reply.fields().nested()?)?;
@@ -348,15 +371,7 @@ impl Store {
             else {
                 return Ok(outcome);
             };
-            let hold_until = reply.fields().integer()?;
-            let hold = Hold {
-                fencing_token,
-                lease_end: Instant::now() + lease_left,
-                hold_until: reply.instant(hold_until),
-                lock_delay: reply.duration()?.unwrap_or_default(),
-                mode: mode(reply.fields())?,
-                max_holders: u32::try_from(reply.fields().integer()?).map_err(internal_error)?,
-            };
+            let hold = read_hold(&mut reply, fencing_token, lease_left)?;
             self.history.held_locks.insert(&keys, &renewal.token, hold);
             // Otherwise the blocks may have been written without this renewal.
             if since == self.pause_count() {
@@ -525,4 +540,22 @@ pub(super) fn holders(reply: &mut Reply) -> Result<Vec<HolderInfo>, Failure> {
         });
     }
     Ok(holders)
+}
+
+/// Reads the fields that end the reply to a renewal or transfer.
+pub(super) fn read_hold(
+    reply: &mut Reply,
+    fencing_token: i64,
+    lease_left: Duration,
+) -> Result<Hold, Failure> {
+    let hold_until = reply.fields().integer()?;
+    Ok(Hold {
+        fencing_token,
+        lease_end: Instant::now() + lease_left,
+        hold_until: reply.instant(hold_until),
+        lock_delay: reply.duration()?.unwrap_or_default(),
+        mode: mode(reply.fields())?,
+        max_holders: u32::try_from(reply.fields().integer()?).map_err(internal_error)?,
+        source: None,
+    })
 }

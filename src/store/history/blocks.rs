@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 /// Enough for about 100,000 locks.
 const MAX_BYTES: usize = 24 << 20;
 /// The memory of an entry without its name.
-const ENTRY_BYTES: usize = 160;
+const ENTRY_BYTES: usize = 184;
 /// Ended holds are removed whenever the size has doubled, but not below this.
 const MIN_PURGE_BYTES: usize = 256 << 10;
 const CONCURRENT_WRITES: usize = 256;
 
 /// What a holder was told.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(in crate::store) struct Hold {
     pub(in crate::store) fencing_token: i64,
     pub(in crate::store) mode: LockMode,
@@ -28,6 +28,8 @@ pub(in crate::store) struct Hold {
     pub(in crate::store) lease_end: Instant,
     pub(in crate::store) lock_delay: Duration,
     pub(in crate::store) hold_until: Instant,
+    /// The token that the grant was transferred from.
+    pub(in crate::store) source: Option<LockToken>,
 }
 
 impl Hold {
@@ -176,6 +178,9 @@ impl Store {
                 let left = end.duration_since(Instant::now());
                 call.number(left.as_micros().div_ceil(1000));
             }
+            if let Some(source) = &hold.source {
+                call.arg(source.as_str());
+            }
         });
         written.await.map(drop)
     }
@@ -199,6 +204,7 @@ mod tests {
                 lease_end,
                 lock_delay: Duration::ZERO,
                 hold_until: now,
+                source: None,
             };
             (keys::split_lock(&tag).0, hold)
         };

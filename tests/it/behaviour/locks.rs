@@ -6,6 +6,7 @@ mod fencing;
 mod leases;
 mod shared;
 mod spent_tokens;
+mod transfer;
 mod transitions;
 mod watch;
 

@@ -136,7 +136,8 @@ impl Proxied {
         eventually("the rollbacks", async || {
             let scrape = Scrape::of(&self.service).await;
             let series = |s| format!("claimlock_store_duration_seconds_count{{script=\"{s}\"}}");
-            let done = scrape.value(&series("undo_claim")) + scrape.value(&series("undo_lock"));
+            let scripts = ["undo_claim", "undo_lock", "undo_transfer"];
+            let done: f64 = scripts.map(|it| scrape.value(&series(it))).iter().sum();
             assert!(done <= self.rollbacks, "too many rollbacks");
             (done == self.rollbacks).then_some(())
         })

@@ -8,11 +8,12 @@ use crate::support::failures::error_details;
 use crate::support::outcome::{Outcome, Request};
 use crate::support::program::Program;
 use crate::support::redis::claim_redis_key;
-use crate::support::requests::{acquire, claim, millis, release, renew_lock, share, to_millis};
+use crate::support::requests::{acquire, claim, millis, release, renew_lock, share};
+use crate::support::requests::{to_millis, transfer};
 use crate::support::service::Coordination;
 use crate::support::shell::{Shell, assert_contains};
 use crate::support::topology::cluster;
-use claimlock_client::proto::AcquireLockRequest;
+use claimlock_client::proto::{AcquireLockRequest, LossReason};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
@@ -72,7 +73,10 @@ async fn is_noticed_by_the_instance_that_reported_it(layout: Layout, replicas: u
     let (writer, other) = two_instances(&redis.url()).await;
     let (client, rival) = tokio::join!(writer.coordination(), other.coordination());
     client.charge("saved").await;
+    let ticket = leased(acquire("handed", "web"), MINUTE_MS);
+    client.call(ticket).await.acquired();
     stop_saving(&redis).await;
+    client.call(transfer("handed", "web", "a")).await.acquired();
     client.charge("paid").await;
     let lock = leased(acquire("lock", "a"), MINUTE_MS);
     client.call(lock).await.acquired();
@@ -81,16 +85,19 @@ async fn is_noticed_by_the_instance_that_reported_it(layout: Layout, replicas: u
         writer.signal(Signal::SIGKILL);
     }
     lose(&mut redis).await;
-    let (key, lock) = tokio::join!(
+    let (key, lock, adoption) = tokio::join!(
         settle(&rival, claim("paid", "b")),
-        rival.retry(acquire("lock", "b"))
+        rival.retry(acquire("lock", "b")),
+        rival.retry(transfer("handed", "web", "b"))
     );
     if !lives {
         key.unwrap().claimed();
         lock.acquired();
+        adoption.acquired();
         return;
     }
     lock.held();
+    assert_eq!(adoption, Outcome::Lost(LossReason::Adopted));
     let ids = listed(&other, "id").await;
     assert_eq!(listed(&other, "store").await, ["redis"]);
     let command = format!("claimlock data-loss acknowledge {}", ids[0]);

@@ -41,6 +41,30 @@ async fn claim_and_lock_are_freed() {
 }
 
 #[tokio::test]
+async fn transfer_returns_to_the_ticket() {
+    let (f, mut p) = Proxied::start().await;
+    for (stage, exit) in STAGES.into_iter().flat_map(|s| EXITS.map(|e| (s, e))) {
+        let id = &format!("{stage:?}-{exit:?}");
+        f.call(long_acquire(id, "web")).await.acquired();
+        p.stall(&f, stage).await;
+        let call = p.send(&f, id, transfer(id, "web", "a")).await;
+        p.leave(exit, [call]).await;
+        p.resume(&f, 1).await;
+        assert_eq!(f.holders(id).await, ["holder web"]);
+        f.call(transfer(id, "web", "a")).await.acquired();
+    }
+    // The control: a retry has delivered the grant.
+    f.call(long_acquire("r", "web")).await.acquired();
+    p.stall(&f, Stage::Executed).await;
+    let call = p.send(&f, "r", transfer("r", "web", "a")).await;
+    f.call(transfer("r", "web", "a")).await.acquired();
+    p.leave(Exit::Cancel, [call]).await;
+    p.resume(&f, 1).await;
+    assert_eq!(f.holders("r").await, ["holder a"]);
+    f.finish().await;
+}
+
+#[tokio::test]
 async fn semaphore_limit_is_removed() {
     let (f, mut p) = Proxied::start().await;
     let first = f.call(share("r", "first", 3)).await.acquired();
