@@ -22,6 +22,8 @@ pub enum LossReason {
     Completed,
     /// The server reported that the lease expired.
     LeaseOver,
+    /// Another process has adopted the lock.
+    Adopted,
     /// The lease expired on the local clock because no renewal succeeded, or the connection of an
     /// `end_on_close` lease broke. The server has not confirmed the loss.
     NotRenewed,
@@ -51,6 +53,7 @@ impl From<proto::Lost> for Loss {
                 Wire::Forced => LossReason::Forced,
                 Wire::Completed => LossReason::Completed,
                 Wire::LeaseOver => LossReason::LeaseOver,
+                Wire::Adopted => LossReason::Adopted,
             },
             detail: lost.detail,
         }

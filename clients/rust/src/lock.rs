@@ -322,8 +322,8 @@ impl Client {
         let mut first = None;
         loop {
             message.wait = wait.next_wait();
-            message.monitor_wait =
-                message.wait.is_some() && !lock.is_standby && !lock.hold.is_fixed;
+            let is_monitored = message.wait.is_some() && !lock.is_standby && !lock.hold.is_fixed;
+            message.monitor_wait = is_monitored.then_some(true);
             let sent = Instant::now();
             let is_new_work = lock.wait.is_zero() && first.is_none();
             let client = self.with_load_shedding(self.sheds_load && is_new_work);

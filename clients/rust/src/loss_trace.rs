@@ -33,6 +33,7 @@ impl LossTrace {
             LossReason::TakenOver => "taken_over",
             LossReason::Forced => "forced",
             LossReason::LeaseOver => "lease_over",
+            LossReason::Adopted => "adopted",
             LossReason::NotRenewed => "unconfirmed",
             LossReason::Unknown => "unknown",
         };
