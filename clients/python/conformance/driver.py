@@ -127,12 +127,14 @@ def lock_of(command: Command) -> claimlock.LockRequest:
         hold_at_least=seconds(command, "holdAtLeastMs"),
         lock_delay=seconds(command, "lockDelayMs"),
         end_on_close=command.get("endOnClose", False),
+        standby=command.get("standby", False),
     )
 
 
 def acquire(client: Any, command: Command, wait: float | None) -> Any:
     if "ticket" in command:
-        return client.adopt_lock(command["ticket"])
+        options = {name: command[name] for name in ("holder", "renew") if name in command}
+        return client.adopt_lock(command["ticket"], lease=seconds(command, "leaseMs"), **options)
     if "resources" in command:
         return client.lock_all([lock_of(command | each) for each in command["resources"]], wait=wait or 0.0)
     return client.acquire(lock_of(command), wait=wait)

@@ -114,7 +114,7 @@ impl FromPyObject<'_, '_> for Bytes {
 }
 
 /// Any object's truth value.
-struct Flag(bool);
+pub struct Flag(pub bool);
 
 impl FromPyObject<'_, '_> for Flag {
     type Error = PyErr;
@@ -228,7 +228,9 @@ pub fn lock(request: &Bound<'_, PyAny>) -> PyResult<(Lock, bool)> {
         _ => proto::LockMode::Exclusive,
     });
     let is_generated = message.lock_token.is_empty();
-    let mut lock = Lock::from(message).end_on_close(field!(request, "end_on_close", Flag).0);
+    let mut lock = Lock::from(message)
+        .standby(field!(request, "standby", Flag).0)
+        .end_on_close(field!(request, "end_on_close", Flag).0);
     if !field!(request, "renew", Flag).0
         && let Some(lease) = lease.filter(|lease| lease.0 >= 0.0)
     {

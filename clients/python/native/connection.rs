@@ -1,6 +1,6 @@
 //! A client's settings, and its connection in one process.
 
-use crate::arguments::{self, Seconds, Text};
+use crate::arguments::{self, Flag, Seconds, Text};
 use crate::engine::Engine;
 use crate::grant::Grant;
 use crate::held::Guard;
@@ -9,10 +9,11 @@ use crate::op::Op;
 use crate::outcome::Outcome;
 use crate::port::Port;
 use claimlock_client::proto::{self, LockHolder};
-use claimlock_client::{Acquisition, Attempt, BadSettings, Client, Failure, LockError};
+use claimlock_client::{Acquisition, Adoption, Attempt, BadSettings, Client, Failure, LockError};
 use prost::Message as _;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::types::PyString;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,11 +168,22 @@ impl Connection {
         })
     }
 
-    fn adopt(&self, ticket: String) -> PyResult<Op> {
-        let engine = self.0.clone();
+    fn adopt(
+        &self,
+        ticket: &Bound<'_, PyString>,
+        holder: Text,
+        lease: Option<Seconds>,
+        renew: Flag,
+    ) -> PyResult<Op> {
+        // An encoding error would contain the ticket, and so the lock's token.
+        let (ticket, engine) = (ticket.to_string_lossy().into_owned(), self.0.clone());
+        let mut options = Adoption::default().holder(holder.0).renew(renew.0);
+        if let Some(lease) = lease {
+            options = options.lease(lease.unsigned());
+        }
         self.0.interruptible(move |interrupts| async move {
-            match engine.client().adopt_lock(&ticket).await {
-                Ok(Ok(lock)) => Grant::outcome(engine, Guard::Locks(vec![lock]), false, interrupts),
+            match engine.client().adopt_lock_with(&ticket, &options).await {
+                Ok(Ok(lock)) => Grant::outcome(engine, Guard::Locks(vec![lock]), true, interrupts),
                 Ok(Err(loss)) => loss.into(),
                 Err(failure) => Outcome::of_bad_argument(failure),
             }

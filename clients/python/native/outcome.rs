@@ -98,6 +98,7 @@ impl From<Loss> for Outcome {
             LossReason::Forced => "FORCED",
             LossReason::Completed => "COMPLETED",
             LossReason::LeaseOver => "LEASE_OVER",
+            LossReason::Adopted => "ADOPTED",
             LossReason::NotRenewed => "NOT_RENEWED",
             LossReason::Unknown => "UNKNOWN",
         };

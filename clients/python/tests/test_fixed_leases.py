@@ -161,6 +161,7 @@ def test_fence(claimlock_service, claimlock_client, db, name):
     with Claimlock(claimlock_service.endpoint) as worker:
         adopted = worker.adopt_lock(giver.hand_over())
         fence(adopted)
+        assert adopted.fencing_token > giver.fencing_token
         assert adopted.lost.wait(20)
         for lock, reason in (giver, LossReason.RELEASED), (adopted, LossReason.NOT_RENEWED):
             with pytest.raises(LeaseLost) as lost:

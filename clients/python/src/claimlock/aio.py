@@ -146,6 +146,7 @@ class AsyncClaimlock(BaseClient):
         resource: str,
         *,
         wait: Duration | None = None,
+        standby: bool = False,
         token: str | None = None,
         holder: str | None = None,
         lease: Duration | None = None,
@@ -176,6 +177,7 @@ class AsyncClaimlock(BaseClient):
             lock_delay=lock_delay,
             end_on_close=end_on_close,
             tenant=tenant,
+            standby=standby,
         )
         return self.acquire(lock, wait=wait, cancel_on_loss=cancel_on_loss)
 
@@ -188,11 +190,19 @@ class AsyncClaimlock(BaseClient):
 
         return LockContext(held)
 
-    def adopt_lock(self, ticket: str, *, cancel_on_loss: bool = True) -> LockContext:
-        """Takes over a fixed lock with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.adopt_lock`."""
+    def adopt_lock(
+        self,
+        ticket: str,
+        *,
+        holder: str | None = None,
+        lease: Duration | None = None,
+        renew: bool = False,
+        cancel_on_loss: bool = True,
+    ) -> LockContext:
+        """Takes over a lock with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.adopt_lock`."""
 
         async def held() -> AsyncHeldLock:
-            return AsyncHeldLock(await waiting.wait(self._core.adopt(ticket)), cancel_on_loss)
+            return AsyncHeldLock(await waiting.wait(self._core.adopt(ticket, holder, lease, renew)), cancel_on_loss)
 
         return LockContext(held)
 

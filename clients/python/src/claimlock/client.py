@@ -187,6 +187,7 @@ class Claimlock(BaseClient):
         resource: str,
         *,
         wait: Duration | None = None,
+        standby: bool = False,
         token: str | None = None,
         holder: str | None = None,
         lease: Duration | None = None,
@@ -223,6 +224,7 @@ class Claimlock(BaseClient):
             lock_delay=lock_delay,
             end_on_close=end_on_close,
             tenant=tenant,
+            standby=standby,
         )
         return self.acquire(lock, wait=wait)
 
@@ -234,17 +236,20 @@ class Claimlock(BaseClient):
         """
         return HeldLock(waiting.run(self._core.acquire(lock, wait)))
 
-    def adopt_lock(self, ticket: str) -> HeldLock:
-        """Takes over a fixed lock with the ticket from :meth:`HeldLock.hand_over`, and renews it once.
+    def adopt_lock(
+        self, ticket: str, *, holder: str | None = None, lease: Duration | None = None, renew: bool = False
+    ) -> HeldLock:
+        """Takes over a lock with the ticket from :meth:`HeldLock.hand_over`. Only one adopter of a ticket succeeds.
 
-        Every adopter of a ticket gets the same lock and fencing token, so guard against duplicate messages first.
+        The lock gets a new token and a higher fencing token, and keeps its ``lock_delay``. The lease is by default the
+        ticket's, and stays fixed unless ``renew`` is set. :class:`LockRequest` describes the options.
 
         Raises:
             ValueError: the ticket is malformed.
-            LeaseLost: the lock has expired or was released. It is never acquired anew.
-            CallFailed: the call timed out or was rejected. The lock is not released.
+            LeaseLost: the lock has expired, or ``loss.reason`` is ADOPTED. The lock is never acquired anew.
+            CallFailed: the call timed out or was rejected. Any undelivered grant goes back to the ticket.
         """
-        return HeldLock(waiting.run(self._core.adopt(ticket)))
+        return HeldLock(waiting.run(self._core.adopt(ticket, holder, lease, renew)))
 
     def lock_all(self, resources: group.Resources, *, wait: Duration | None = None, **options: Any) -> LockGroup:
         """Acquires up to 1,000 locks in order within one ``wait``. On failure, releases all and raises like ``lock``.

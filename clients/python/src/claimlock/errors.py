@@ -106,6 +106,8 @@ class LossReason(str, enum.Enum):
     """The claim is completed."""
     LEASE_OVER = "LEASE_OVER"
     """The server reported that the lease expired."""
+    ADOPTED = "ADOPTED"
+    """The lock's ticket has been adopted."""
     NOT_RENEWED = "NOT_RENEWED"
     """Detected locally: no renewal succeeded before expiry, or the connection of an ``end_on_close`` lease broke."""
     UNKNOWN = "UNKNOWN"

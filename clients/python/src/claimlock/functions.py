@@ -173,6 +173,7 @@ def locked[**P, R](
     resource: Text,
     *,
     wait: Duration | None = None,
+    standby: bool = False,
     lease: Duration | None = None,
     renew: bool = True,
     mode: Mode = LockMode.EXCLUSIVE,
@@ -217,6 +218,7 @@ def locked[**P, R](
                 hold_at_least=hold_at_least,
                 lock_delay=lock_delay,
                 end_on_close=end_on_close,
+                standby=standby,
             )
 
         if deferred.is_async(function):

@@ -156,6 +156,9 @@ class LockRequest:
     """Whether the lease is renewed in the background, every third of its duration. ``False`` makes it a fixed lease,
     which needs ``lease`` and excludes ``end_on_close``. Only ``lock.renew()`` extends that, and only ``release()`` or
     the end of a ``with`` block ends it early: it outlives its handle, its client and its process."""
+    standby: bool = False
+    """Declares that a long wait is normal, so that it does not raise the alert for a stuck holder. The wait of an
+    election or of a fixed lease never does."""
 
     def __post_init__(self) -> None:
         if type(self.mode) is not LockMode:

@@ -87,8 +87,8 @@ class Core:
     def acquire(self, lock: LockRequest, wait: Duration | None) -> Work[HandleRef[LockCore]]:
         return held_lock.acquire(self.connection(), lock, wait)
 
-    def adopt(self, ticket: str) -> Work[HandleRef[LockCore]]:
-        return held_lock.adopt(self.connection(), ticket)
+    def adopt(self, ticket: str, holder: str | None, lease: Duration | None, renew: bool) -> Work[HandleRef[LockCore]]:
+        return held_lock.adopt(self.connection(), ticket, holder, lease, renew)
 
 
 def run_cleanup(cleanup: Work[object] | None) -> LeaseLost | None:

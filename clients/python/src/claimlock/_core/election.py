@@ -8,6 +8,7 @@ import random
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any
 
 from .._native import Op
@@ -128,7 +129,7 @@ class Campaign(RetryLoop):
         self, core: Core, lock: LockRequest, grace: Duration, report: ErrorCallback | None, stop: threading.Event | None
     ) -> None:
         super().__init__(core, f"leading {lock.resource!r}", _MAX_CAMPAIGN_BACKOFF, report, stop)
-        self.grace, self._lock = durations.seconds(grace), lock
+        self.grace, self._lock = durations.seconds(grace), replace(lock, standby=True)
 
     async def _acquire(self) -> HandleRef[LockCore]:
         return await held_lock.acquire(self.connection, self._lock, None, self._perform)

@@ -43,16 +43,14 @@ async def acquire(
     return HandleRef(LockCore(connection, reply, f"the lock on {lock.resource!r}", is_fixed=not lock.renew))
 
 
-async def adopt(connection: Connection, ticket: str) -> HandleRef[LockCore]:
-    try:
-        reply = await perform(connection.native.adopt(ticket))
-    except ValueError:
-        # The ticket contains the lock's token, so it must stay out of logs.
-        raise ValueError("the lock ticket is malformed: pass the result of hand_over() unchanged") from None
+async def adopt(
+    connection: Connection, ticket: str, holder: str | None, lease: Duration | None, renew: bool
+) -> HandleRef[LockCore]:
+    reply = await perform(tokens.supplied(connection.native.adopt(ticket, holder, lease, renew), 1))
     resource = ticket.split(":", 5)[-1]
     if type(reply) is not Grant:
         raise replies.lock_refusal(resource, reply)
-    return HandleRef(LockCore(connection, reply, f"the lock on {resource!r}", is_fixed=True))
+    return HandleRef(LockCore(connection, reply, f"the lock on {resource!r}", is_fixed=not renew))
 
 
 class LockCore(Held):
