@@ -1,7 +1,12 @@
 """Runs the lock examples of the migration guide."""
 
+import json
+import signal
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from threading import Event
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -9,12 +14,24 @@ from unittest.mock import Mock
 import pytest
 from support import code_blocks, free_port, until
 
-from claimlock import InFlight, LeaseLost, LockHeld, NoEffect, Uncertain
+from claimlock import CallFailed, InFlight, LeaseLost, LockHeld, LossReason
+from claimlock.testing import Proxy
 
 EXAMPLES = "\n".join(code_blocks("guides/migrate-from-redis-code.md", "python"))
-APPLICATION = ["fetch", "save", "tick", "send_digest", "enqueue", "export", "reserve", "rebuild_cache"]
+APPLICATION = ["fetch", "save", "tick", "send_digest", "enqueue", "export", "find_export", "reserve", "rebuild_cache"]
 SHORT_LEASE = ("lease=60", "lease=1")
 RENEWED = (", renew=False", "")
+CRASHING_WORKER = """
+import json, os, psycopg, signal, sys
+
+def export(account=None, reference=""):
+    print(reference, flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+db, find_export = psycopg.connect(sys.argv[1], autocommit=True), print
+print("ready", flush=True)
+run_export(json.load(sys.stdin))
+"""
 
 
 @pytest.fixture
@@ -89,49 +106,90 @@ def test_throttle(load, user):
         assert app.send_digest.call_count == int(first_run)
 
 
-@pytest.mark.parametrize("is_claimed", [True, False], ids=["recipe", "control"])
-def test_duplicate_message_neither_adopts_nor_releases(load, is_claimed):
-    web, worker, duplicate = load(), load(), load() if is_claimed else load(('scope="exports"', 'scope="other"'))
+def request_export(web):
+    """Returns the message."""
     assert [web.request_export(7), web.request_export(7)] == ["started", "already running"]
     web.client.close()
-    [message] = web.enqueue.call_args.args
+    return web.enqueue.call_args.args[0]
 
-    def export(account, lock):
-        if is_claimed:
-            with pytest.raises(InFlight):
-                duplicate.run_export(message)
-        else:
+
+def deliver(worker, message):
+    """Redelivers the message for as long as another attempt's claim or lock is held."""
+
+    def attempt():
+        with suppress(InFlight, LockHeld):
+            return worker.run_export(message)
+
+    return until(attempt)
+
+
+def test_duplicate_message_neither_exports_nor_releases(load):
+    message, worker, duplicate = request_export(load()), load(), load()
+
+    def export(account, reference):
+        with pytest.raises(InFlight):
             duplicate.run_export(message)
-        lock.renew()
+        assert duplicate.request_export(account) == "already running"
+        return "exported"
 
     worker.export.side_effect = export
-    if is_claimed:
-        assert worker.run_export(message) == duplicate.run_export(message) == "exported"
-    else:
-        with pytest.raises(LeaseLost):
-            worker.run_export(message)
-    assert duplicate.export.called != is_claimed
+    assert worker.run_export(message) == duplicate.run_export(message) == "exported"
+    assert (worker.export.call_count, duplicate.export.call_count) == (1, 0)
     assert worker.request_export(7) == "started"
 
 
-def test_worker_failures(load, monkeypatch):
-    app, short = load(), load(SHORT_LEASE)
-    short.request_export(1)
-    app.client.lock("export:1", wait=10).release()
-    assert app.run_export(*short.enqueue.call_args.args) == "expired in the queue"
+def test_ticket_expired_in_the_queue(load):
+    web, worker = load(("lease=50", "lease=1"), ("lock_delay=5", "lock_delay=0")), load()
+    web.request_export(7)
+    [message] = web.enqueue.call_args.args
+    with worker.client.lock("export:7", wait=30), pytest.raises(LockHeld):
+        worker.run_export(message)
+    worker.export.side_effect = lambda account, _: web.request_export(account)
+    assert worker.run_export(message) == "already running"
+    worker.export.assert_called_once()
 
-    app.request_export(2)
-    [message] = app.enqueue.call_args.args
-    cut_off = load(endpoint=f"http://127.0.0.1:{free_port()}")
-    with monkeypatch.context() as patch:
-        patch.setattr(app.client, "adopt_lock", cut_off.impatient_client.adopt_lock)
-        with pytest.raises(NoEffect):
-            app.run_export(message)
-    app.export.side_effect = TimeoutError
-    for error in (TimeoutError, Uncertain):
-        with pytest.raises(error):
-            app.run_export(message)
-    app.export.assert_called_once()
+
+@pytest.mark.parametrize("has_sent", [False, True], ids=["before the call", "after the call"])
+def test_worker_crashed_after_adopting(load, database_url, has_sent):
+    web, worker = load(("lease=50", "lease=6"), ("lock_delay=5", "lock_delay=1")), load()
+    source = EXAMPLES.replace('scope="exports"', 'scope="exports", lease=3')
+    if not has_sent:
+        source = source.replace("return claim.call_once(", "return export() and claim.call_once(")
+    command = [sys.executable, "-c", source + CRASHING_WORKER, database_url]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as crashing:
+        crashing.stdout.readline()
+        message = request_export(web)
+        reference = crashing.communicate(json.dumps(message))[0].strip()
+    assert crashing.returncode == -signal.SIGKILL
+    with pytest.raises(LeaseLost) as lost:
+        worker.client.adopt_lock(message["ticket"])
+    assert lost.value.loss.reason is LossReason.ADOPTED
+
+    worker.export.return_value, worker.find_export.side_effect = "exported", {reference: "found"}.get
+    assert deliver(worker, message) == ("found" if has_sent else "exported")
+    assert worker.export.call_count == int(not has_sent)
+
+
+@pytest.mark.parametrize("fault", ["cut", "hold_replies"])
+def test_outage_during_adoption(load, shop, monkeypatch, fault):
+    message = request_export(load())
+    with Proxy(shop.server.endpoint) as proxy:
+        worker = load(("client = Claimlock()", "client = Claimlock(call_timeout=2)"), endpoint=proxy.endpoint)
+        worker.export.return_value, adopt_lock = "exported", worker.client.adopt_lock
+
+        def adopt_in_outage(ticket, **options):
+            getattr(proxy, fault)()
+            try:
+                return adopt_lock(ticket, **options)
+            finally:
+                proxy.pass_on()
+
+        with monkeypatch.context() as patch, pytest.raises(CallFailed):
+            patch.setattr(worker.client, "adopt_lock", adopt_in_outage)
+            worker.run_export(message)
+        assert worker.request_export(7) == "already running"
+        assert deliver(worker, message) == "exported"
+    worker.export.assert_called_once()
 
 
 @pytest.mark.parametrize("items", [[], ["a", "a"], ["thé", *range(64)]], ids=["empty", "repeated", "large"])
