@@ -19,6 +19,9 @@
 local token, digest = ARGV[4], ARGV[5]
 
 local r, state = load_to_decide()
+-- A grant that an operator ended can still be completed, until it is taken over.
+local ended = state == IN_FLIGHT and r[TOKEN] == token and find_ended(r)
+if ended then table.remove(r[SPENT], ended) end
 local reason, digest_then = spent(r, token)
 local function is_same(stored) return stored == digest or is_one_of(stored, 18) end
 if reason == 'COMPLETED' and is_same(digest_then) then

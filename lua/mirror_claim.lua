@@ -90,13 +90,10 @@ local function says_as_much()
 end
 
 if old and (old[VERSION] > version or (old[VERSION] == version and says_as_much())) then
-  if old[TOKEN] == ARGV[11] then
-    watched(old)
-  else
-    -- The loss was cached before this renewal made its stream the owner.
-    local entry = entry_of(old, ARGV[11])
-    if entry then notify_loss(owner, ARGV[11], entry[2]) end
-  end
+  if old[TOKEN] == ARGV[11] then watched(old) end
+  -- The loss was cached before this renewal made its stream the owner.
+  local entry = entry_of(old, ARGV[11])
+  if entry then notify_loss(owner, ARGV[11], entry[2]) end
   save(old)
   if old[VERSION] == version then shorten_if_brief() end
   return {now, 'older'}
@@ -152,6 +149,7 @@ if old then
   end
   if old[STATE] == IN_FLIGHT and r[STATE] == IN_FLIGHT and old[TOKEN] == r[TOKEN] then
     r[OWNER], r[OWNED_AT] = old[OWNER], old[OWNED_AT]
+    if find_ended(r) and not find_ended(old) then notify_loss(r[OWNER], r[TOKEN], 'FORCED') end
   elseif old[STATE] == IN_FLIGHT and old[TOKEN] ~= r[TOKEN] then
     local entry = entry_of(r, old[TOKEN])
     notify_loss(old[OWNER], old[TOKEN], entry and entry[2] or 'TAKEN_OVER')

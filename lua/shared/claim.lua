@@ -5,6 +5,8 @@ local SPENT_KEPT = 16
 -- third class has one entry under a name that no token can have: an operator's Forget, which no receipt outlives.
 local UNSEEN, GRANTED, FORGOTTEN = 0, 1, 2
 local FORGET_MARK = '!forgotten'
+-- The class of a token whose grant an operator ended. Unlike a GRANTED one, it stays spent if a takeover is rolled back.
+local ENDED = 3
 -- For how long a service is told of the end after it asked to be, and how much of that is left when it is asked for anew.
 local TOLD_FOR, TOLD_ANEW = 8000000, 4000000
 
@@ -106,6 +108,13 @@ local function spent(r, token)
     if r[STATE] == GIVEN_UP then return 'RELEASED', '' end
   end
   return nil
+end
+
+-- The position of the holder's token in r[SPENT], if an operator has ended the grant in flight.
+local function find_ended(r)
+  for i, entry in ipairs(r[SPENT]) do
+    if r[STATE] == IN_FLIGHT and entry[1] == r[TOKEN] and entry[4] == ENDED then return i end
+  end
 end
 
 local function spend(r, token, reason, until_time, class, digest)
@@ -243,7 +252,7 @@ local function describe(r, state)
     lease_end, r[EXPIRES_AT], r[RESPONSE_STATUS], kept and r[RESPONSE_BYTES] or 0, #r[CHECKPOINT],
     r[TAKEN_OVER], r[ABANDON_REASON], r[ORIGIN],
     -- What it was sealed with takes room, too, which its first byte says.
-    string.byte(r[CHECKPOINT]) or 0,
+    string.byte(r[CHECKPOINT]) or 0, find_ended(r) and 1 or 0,
   }
 end
 

@@ -8,7 +8,7 @@ use crate::store::LockStore;
 use claimlock_common::trace;
 use claimlock_common::trace::TraceId;
 use claimlock_domain::audit;
-use claimlock_domain::claim::{ClaimInfo, ListClaims, ResolveClaim, Resolved};
+use claimlock_domain::claim::{ClaimInfo, EndClaim, ListClaims, ResolveClaim, Resolved};
 use claimlock_domain::failure::Failure;
 use claimlock_domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo, WaiterInfo};
 use claimlock_domain::name::{ClaimId, LockId};
@@ -103,6 +103,17 @@ impl Coordinator {
         let (claims, cleanups) = (self.claims.clone(), self.cleanups.clone());
         let resolving = resolve_claim(claims, cleanups, operator, request, limit);
         self.cleanups.run_to_completion(resolving).await
+    }
+
+    /// Ends a running claim.
+    pub(crate) async fn end_claim(
+        &self,
+        operator: Operator,
+        request: EndClaim,
+        limit: Instant,
+    ) -> Result<Resolved, Failure> {
+        let ending = end_claim(self.claims.clone(), operator, request, limit);
+        self.cleanups.run_to_completion(ending).await
     }
 
     /// Returns the lock and its holders' trace IDs by fencing token, unless it is free.
@@ -206,6 +217,41 @@ async fn resolve_claim(
         done,
         before = outcome.map(|resolved| audit::claim(resolved.before.as_ref())),
         after = outcome.map(|resolved| audit::claim(resolved.after.as_ref())),
+        trace_id = trace::current_id(),
+        span_id = trace::current_span_id(),
+        "{message}"
+    );
+    result
+}
+
+async fn end_claim(
+    claims: ClaimStore,
+    operator: Operator,
+    request: EndClaim,
+    limit: Instant,
+) -> Result<Resolved, Failure> {
+    let result = claims.end_claim(&request, limit).await;
+    let (done, message) = match &result {
+        Ok(Resolved { resolved: true, .. }) => ("yes", "an operator ended a claim"),
+        Ok(_) => ("no", "an operator tried to end a grant that is not running"),
+        Err(_) => (
+            "unknown",
+            "an operator tried to end a claim, and the result is unknown",
+        ),
+    };
+    let outcome = result.as_ref().ok();
+    tracing::info!(
+        target: audit::TARGET,
+        who = operator.0,
+        what = "end_claim",
+        tenant = request.id.tenant.as_str(),
+        scope = request.id.scope.as_str(),
+        key = request.id.key.as_str(),
+        fencing_token = request.fencing_token,
+        why = request.reason.as_str(),
+        done,
+        before = outcome.map(|ended| audit::claim(ended.before.as_ref())),
+        after = outcome.map(|ended| audit::claim(ended.after.as_ref())),
         trace_id = trace::current_id(),
         span_id = trace::current_span_id(),
         "{message}"

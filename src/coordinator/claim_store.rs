@@ -7,8 +7,8 @@ mod uncertain;
 use super::tiers::Tiers;
 use crate::store::{LeaseStatus, LockStore, Store, StreamRequest};
 use claimlock_domain::claim::{
-    Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, Complete, CompleteOutcome, ListClaims,
-    RenewClaim, Resolved,
+    Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, Complete, CompleteOutcome, EndClaim,
+    ListClaims, RenewClaim, Resolved,
 };
 use claimlock_domain::encryption::Encryptor;
 use claimlock_domain::failure::Failure;
@@ -81,6 +81,7 @@ impl ClaimStore {
         fn get_claim(id: &ClaimId, limit: Instant) -> Option<ClaimInfo>;
         fn list_claims(list: &ListClaims, limit: Instant) -> Page<ClaimInfo>;
         fn inspect_claim(id: &ClaimId, with_checkpoint: bool, limit: Instant) -> Option<Inspected>;
+        fn end_claim(request: &EndClaim, limit: Instant) -> Resolved;
         fn read_index(start: IndexPosition, size: usize, on_expiry: Option<OnExpiry<'_>>, limit: Instant) -> IndexPage;
         fn is_indexed(limit: Instant) -> bool;
         fn build_index() -> Duration;

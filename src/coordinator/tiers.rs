@@ -23,7 +23,7 @@ use claimlock_common::log_throttle::LogThrottle;
 use claimlock_common::trace::Holder;
 use claimlock_domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
-    ListClaims, RenewClaim, Resolution, Resolved,
+    EndClaim, ListClaims, RenewClaim, Resolution, Resolved,
 };
 use claimlock_domain::failure::{Failure, Tier};
 use claimlock_domain::lease::{LossReason, RenewOutcome};
@@ -405,6 +405,21 @@ impl Tiers {
             return Ok((resolved, Some(record)));
         }
         Ok((resolved, None))
+    }
+
+    /// Ends a running claim. The cache update notifies the holder's stream.
+    pub(super) async fn end_claim(
+        &self,
+        request: &EndClaim,
+        limit: Instant,
+    ) -> Result<Resolved, Failure> {
+        let call = |ledger: Ledger| async move { ledger.end_claim(request, limit).await };
+        let (ended, record) = self
+            .on_guarded_ledger(&request.id, true, limit, call)
+            .await?;
+        self.publish(&request.id, record, CacheSubscribers::default())
+            .await;
+        Ok(ended)
     }
 
     /// Writes a ledger record to Redis.

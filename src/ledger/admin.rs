@@ -7,7 +7,9 @@ use super::replication::select;
 use super::row::{Reply, ResponseColumns, finite, internal_error, left, state_name, to_text};
 use super::statement::{Parameter, Statement, StatementKind};
 use claimlock_common::trace::Origin;
-use claimlock_domain::claim::{ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolved};
+use claimlock_domain::claim::{
+    ClaimInfo, ClaimState, EndClaim, LeaseOverPolicy, ListClaims, Resolved,
+};
 use claimlock_domain::encryption;
 use claimlock_domain::failure::{Failure, InvalidValue};
 use claimlock_domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
@@ -35,6 +37,15 @@ const RESOLVE_INSPECTED: Statement = Statement {
         "claimlock.resolve_inspected($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)",
         "$18"
     ),
+    ..RESOLVE
+};
+const END_CLAIM: Statement = Statement {
+    text: select!(
+        "*",
+        "claimlock.end_claim($1, $2, $3, $4, $5, $6, $7, $8, $9)",
+        "$10"
+    ),
+    idempotent: true,
     ..RESOLVE
 };
 const ADOPT: Statement = Statement {
@@ -162,30 +173,46 @@ impl Ledger {
         let rows = self
             .call_rows_serialized(statement, id, &parameters, deadline)
             .await?;
+        let (resolved, mut record) = self.resolved(id, rows)?;
+        if resolved.resolved
+            && let (Some(kept), Some(plain)) = (&mut record.response, completed_with)
+        {
+            kept.envelope = Some(response.into_envelope(encryptor, id, plain)?);
+        }
+        Ok((resolved, record))
+    }
+
+    /// Ends a running claim for an operator.
+    pub(crate) async fn end_claim(
+        &self,
+        request: &EndClaim,
+        deadline: Instant,
+    ) -> Result<(Resolved, Record), Failure> {
+        let parameters: [Parameter<'_>; 3] = [
+            (&request.fencing_token, Type::INT8),
+            (&to_text(request.reason.as_str()), Type::TEXT),
+            (&self.max_retention(&request.id), Type::INT8),
+        ];
+        let rows = self.call_rows_serialized(END_CLAIM, &request.id, &parameters, deadline);
+        self.resolved(&request.id, rows.await?)
+    }
+
+    /// Decodes the result of an operator's change: the current row, and then the previous one.
+    fn resolved(&self, id: &ClaimId, rows: Vec<Reply>) -> Result<(Resolved, Record), Failure> {
         let mut rows = rows.into_iter();
-        let mut now = rows
+        let now = rows
             .next()
             .ok_or_else(|| internal_error("ledger returned no rows"))?;
-        let resolved = match now.kind.as_str() {
-            "resolved" => {
-                if let (Some(kept), Some(plain)) = (&mut now.record.response, completed_with) {
-                    kept.envelope = Some(response.into_envelope(encryptor, id, plain)?);
-                }
-                Resolved {
-                    resolved: true,
-                    before: rows.next().and_then(|before| self.info(id, &before)),
-                    after: self.info(id, &now),
-                }
-            }
-            "left" => {
-                let info = self.info(id, &now);
-                Resolved {
-                    resolved: false,
-                    before: info.clone(),
-                    after: info,
-                }
-            }
+        let after = self.info(id, &now);
+        let (resolved, before) = match now.kind.as_str() {
+            "resolved" => (true, rows.next().and_then(|before| self.info(id, &before))),
+            "left" => (false, after.clone()),
             _ => return Err(now.unexpected_kind()),
+        };
+        let resolved = Resolved {
+            resolved,
+            before,
+            after,
         };
         Ok((resolved, now.record))
     }
@@ -324,6 +351,7 @@ impl Ledger {
             ),
             taken_over: record.taken_over,
             abandon_reason: record.abandon_reason.clone(),
+            ended_by_operator: record.is_ended_by_operator(),
             trace_id: Origin::of_bytes(record.origin.clone())
                 .trace_id()
                 .map(|id| id.to_string())

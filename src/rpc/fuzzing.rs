@@ -69,7 +69,7 @@ pub fn request(data: &[u8]) {
     bounded::<PipelineRequest>("CoordinationService/Pipeline", bytes);
     bounded::<ResolveClaimRequest>("AdminService/ResolveClaim", bytes);
     bounded::<ResolveInspectedClaimRequest>("AdminService/ResolveInspectedClaim", bytes);
-    match which % 20 {
+    match which % 21 {
         0 => {
             let claim = |message| convert::claims::claim(message, limits);
             if let Some(parsed_once) = parsed::<ClaimRequest, _>(bytes, claim) {
@@ -128,6 +128,7 @@ pub fn request(data: &[u8]) {
             convert::inspected::change(message, limits)
         })),
         19 => drop(parsed(bytes, convert::data_loss::acknowledgement)),
+        20 => drop(parsed(bytes, convert::admin::end_claim)),
         _ => drop(parsed(bytes, |m| convert::locks::watch(m, limits))),
     }
 }

@@ -9,7 +9,8 @@ use claimlock_common::trace;
 use claimlock_common::trace::{Holder, Identifiers, Loss, Origin};
 use claimlock_domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Claimed,
-    Complete, CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Resolved, Uncertain,
+    Complete, CompleteOutcome, EndClaim, InFlight, LeaseOverPolicy, RenewClaim, Replay, Resolved,
+    Uncertain,
 };
 use claimlock_domain::duration::{Millis, Retention, Timestamp};
 use claimlock_domain::encryption;
@@ -450,22 +451,41 @@ impl Store {
                 },
             )
             .await?;
-        match reply.kind.as_str() {
-            "resolved" => Ok(Resolved {
-                resolved: true,
-                before: claim_info(&request.id, &mut reply)?,
-                after: claim_info(&request.id, &mut reply)?,
-            }),
-            "left" => {
-                let info = claim_info(&request.id, &mut reply)?;
-                Ok(Resolved {
-                    resolved: false,
-                    before: info.clone(),
-                    after: info,
-                })
-            }
-            _ => Err(reply.unexpected_kind()),
+        resolved(&request.id, &mut reply)
+    }
+
+    /// Ends a running claim for an operator.
+    pub(crate) async fn end_claim(
+        &self,
+        request: &EndClaim,
+        deadline: Instant,
+    ) -> Result<Resolved, Failure> {
+        let keys = keys::claim(&request.id);
+        let ending = self.run(&scripts::FORCE_END_CLAIM, &keys, deadline, |call| {
+            call.arg(request.fencing_token)
+                .arg(request.reason.as_str())
+                .arg(self.max_retention(&request.id));
+        });
+        resolved(&request.id, &mut ending.await?)
+    }
+}
+
+fn resolved(id: &ClaimId, reply: &mut Reply) -> Result<Resolved, Failure> {
+    match reply.kind.as_str() {
+        "resolved" => Ok(Resolved {
+            resolved: true,
+            before: claim_info(id, reply)?,
+            after: claim_info(id, reply)?,
+        }),
+        "left" => {
+            let info = claim_info(id, reply)?;
+            Ok(Resolved {
+                resolved: false,
+                before: info.clone(),
+                after: info,
+            })
         }
+        _ => Err(reply.unexpected_kind()),
     }
 }
 
@@ -575,6 +595,7 @@ pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<Claim
         checkpoint_bytes: fields.integer()?,
         taken_over: fields.flag()?,
         abandon_reason: fields.text()?,
+        ended_by_operator: false,
         trace_id: Origin::of_bytes(fields.bytes()?)
             .trace_id()
             .map(|id| id.to_string())
@@ -582,5 +603,6 @@ pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<Claim
     };
     let first = u8::try_from(fields.integer()?).map_err(internal_error)?;
     info.checkpoint_bytes = encryption::plaintext_len(info.checkpoint_bytes, first);
+    info.ended_by_operator = fields.flag()?;
     Ok(Some(info))
 }

@@ -69,12 +69,15 @@ impl Lua {
         use ScriptId::*;
         let is_any = |ids: &[ScriptId]| ids.iter().any(|id| *id as usize == self.index);
         let claims = is_any(&[CLAIM, RENEW_CLAIM, COMPLETE, RESOLVE_CLAIM]).then_some(Data::CLAIMS);
-        claims.or(is_any(&[ACQUIRE_LOCK, RENEW_LOCK, BLOCK_LOCK]).then_some(Data::LOCKS))
+        let locks = [ACQUIRE_LOCK, TRANSFER_LOCK, RENEW_LOCK, BLOCK_LOCK];
+        claims.or(is_any(&locks).then_some(Data::LOCKS))
     }
 
     /// Whether the script can create a grant.
     pub(super) fn grants(&self) -> bool {
-        [ScriptId::CLAIM as usize, ScriptId::ACQUIRE_LOCK as usize].contains(&self.index)
+        use ScriptId::*;
+        let ids = [CLAIM, ACQUIRE_LOCK, TRANSFER_LOCK];
+        ids.iter().any(|id| *id as usize == self.index)
     }
 }
 
@@ -118,6 +121,7 @@ scripts! {
     UNDO_CLAIM: CLAIMS / "undo_claim", Safe;
     GET_CLAIM: CLAIMS / "get_claim", Safe;
     RESOLVE_CLAIM: CLAIMS / "resolve_claim", Unsafe;
+    FORCE_END_CLAIM: CLAIMS / "force_end_claim", Safe;
     INSPECT_CLAIM: CLAIMS / "inspect_claim", Safe;
     INDEX_CLAIM: CLAIMS / "index_claim" + fast, Safe;
     READ_INDEX: CLAIMS / "read_index", Safe;
@@ -132,6 +136,8 @@ scripts! {
     LOOK_AT_LOCK: LOCKS / "look_at_lock", Safe;
     RELEASE_LOCK: LOCKS / "release_lock" + fast, Safe;
     UNDO_LOCK: LOCKS / "undo_lock", Safe;
+    TRANSFER_LOCK: LOCKS / "transfer_lock", Safe;
+    UNDO_TRANSFER: LOCKS / "undo_transfer", Safe;
     GET_LOCK: LOCKS / "get_lock", Safe;
     WATCH_LOCK: LOCKS / "watch_lock", Safe;
     LIST_WAITERS: LOCKS / "list_waiters", Safe;
@@ -141,6 +147,8 @@ scripts! {
     QUORUM_RESERVE: QUORUM / "quorum_reserve" + fast, Safe;
     QUORUM_COMMIT: QUORUM / "quorum_commit" + fast, Safe;
     QUORUM_UNDO: QUORUM / "quorum_undo", Safe;
+    QUORUM_TRANSFER: QUORUM / "quorum_transfer", Safe;
+    QUORUM_UNDO_TRANSFER: QUORUM / "quorum_undo_transfer", Safe;
     QUORUM_WAIT: QUORUM / "quorum_wait", Safe;
     QUORUM_WAITERS: QUORUM / "quorum_waiters", Safe;
     QUORUM_LEASE: QUORUM / "quorum_lease", Safe;

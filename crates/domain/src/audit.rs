@@ -20,8 +20,12 @@ pub fn claim(claim: Option<&ClaimInfo>) -> String {
         (0, 0) => "response=none".to_owned(),
         (status, bytes) => format!("response_status={status} response_bytes={bytes}"),
     };
+    let ended = match claim.ended_by_operator {
+        true => " ended=yes",
+        false => "",
+    };
     format!(
-        "state={} attempt={} fencing_token={} holder={} operation={} {response} taken_over={}",
+        "state={} attempt={} fencing_token={} holder={} operation={} {response} taken_over={}{ended}",
         match claim.state {
             ClaimState::InFlight => "in_flight",
             ClaimState::LeaseOver => "lease_over",

@@ -318,8 +318,10 @@ pub struct ClaimInfo {
     pub checkpoint_bytes: i64,
     /// True if an earlier holder may have had side effects.
     pub taken_over: bool,
-    /// Why the claim was abandoned.
+    /// Why the claim was abandoned or ended.
     pub abandon_reason: String,
+    /// An operator ended the grant, and nobody has completed or replaced it since.
+    pub ended_by_operator: bool,
     /// Trace ID of the request that created the grant.
     pub trace_id: String,
 }
@@ -383,10 +385,21 @@ pub struct ResolveClaim {
     pub response_retention: Option<Retention>,
 }
 
-/// The result of [`ResolveClaim`].
+/// Ends a running claim: its holder cannot renew, and its policy applies when the lease expires.
+#[derive(Clone, Debug)]
+pub struct EndClaim {
+    /// The claim's name.
+    pub id: ClaimId,
+    /// Fencing token of the grant to end.
+    pub fencing_token: i64,
+    /// Recorded in the audit log and in the claim.
+    pub reason: OperatorReason,
+}
+
+/// The result of [`ResolveClaim`] or [`EndClaim`].
 #[derive(Clone, Debug)]
 pub struct Resolved {
-    /// False if the claim has changed since it was inspected or its lease is live.
+    /// False if the claim has changed since it was inspected, or a live lease prevents a resolution.
     pub resolved: bool,
     /// The claim before the request.
     pub before: Option<ClaimInfo>,

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// The class of the spent token that marks a key as forgotten by an operator.
 const FORGOTTEN: i64 = 2;
+/// The class of a spent token whose grant an operator ended.
+const ENDED: i64 = 3;
 
 /// The full state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +82,12 @@ impl Record {
         let micros = u64::try_from(self.lease_left).ok()?;
         let left = Duration::from_micros(micros).checked_sub(self.as_of.elapsed())?;
         (self.state == RecordState::InFlight && !left.is_zero()).then_some(left)
+    }
+
+    /// Whether an operator has ended the grant in flight.
+    pub fn is_ended_by_operator(&self) -> bool {
+        let is_ended = |spent: &SpentToken| spent.class == ENDED && spent.token == self.token;
+        self.state == RecordState::InFlight && self.spent.iter().any(is_ended)
     }
 
     /// The earliest time at which the sweep could delete the row. An unfinished claim may have been
@@ -162,7 +170,7 @@ pub struct SpentToken {
     pub reason: String,
     /// Remaining retention.
     pub left: i64,
-    /// The class it is counted in: 0 never granted, 1 granted, 2 forgotten.
+    /// The class it is counted in: 0 never granted, 1 granted, 2 forgotten, 3 ended.
     pub class: i64,
     /// Digest of the response it completed the claim with; empty if it did not.
     pub digest: Vec<u8>,

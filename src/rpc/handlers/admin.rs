@@ -11,12 +11,12 @@ use crate::rpc::services::admin_service_server::AdminService;
 use crate::rpc::services::data_loss_service_server::DataLossService;
 use crate::rpc::status;
 use claimlock_client::proto::{
-    AcknowledgeDataLossRequest, AcknowledgeDataLossResponse, ForceReleaseLockRequest,
-    ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse, GetCredentialRequest,
-    GetCredentialResponse, GetLockRequest, GetLockResponse, InspectClaimRequest,
-    InspectClaimResponse, ListClaimsRequest, ListClaimsResponse, ListDataLossesRequest,
-    ListDataLossesResponse, ListLockWaitersRequest, ListLockWaitersResponse, ListLocksRequest,
-    ListLocksResponse, ListUncertainClaimsRequest, ListUncertainClaimsResponse,
+    AcknowledgeDataLossRequest, AcknowledgeDataLossResponse, EndClaimRequest, EndClaimResponse,
+    ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
+    GetCredentialRequest, GetCredentialResponse, GetLockRequest, GetLockResponse,
+    InspectClaimRequest, InspectClaimResponse, ListClaimsRequest, ListClaimsResponse,
+    ListDataLossesRequest, ListDataLossesResponse, ListLockWaitersRequest, ListLockWaitersResponse,
+    ListLocksRequest, ListLocksResponse, ListUncertainClaimsRequest, ListUncertainClaimsResponse,
     ResolveClaimRequest, ResolveClaimResponse, ResolveInspectedClaimRequest,
     ResolveInspectedClaimResponse,
 };
@@ -122,9 +122,15 @@ impl AdminService for Admin {
     ) -> Result<Response<ListClaimsResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
         let caller = caller(&request);
-        let (request, _quota_guard) = self.admit(request)?;
+        let (mut request, _quota_guard) = self.admit(request)?;
+        let is_oldest = convert::admin::take_oldest(&mut request.page_token);
         let list = convert::admin::list_claims(request, caller.permit());
-        let result = async { self.0.list_claims(list?, limit.at).await };
+        let result = async {
+            match is_oldest {
+                true => Ok(self.0.oldest_claim(&list?)),
+                false => self.0.list_claims(list?, limit.at).await,
+            }
+        };
         limit.respond(result.await.map(convert::admin::list_claims_response))
     }
 
@@ -177,6 +183,16 @@ impl AdminService for Admin {
         Ok(response.await?.map(convert::inspected::change_response))
     }
 
+    async fn end_claim(
+        &self,
+        request: Request<EndClaimRequest>,
+    ) -> Result<Response<EndClaimResponse>, Status> {
+        let parse = convert::admin::end_claim;
+        let run = |operator, request, at| self.0.end_claim(operator, request, at);
+        let response = self.audited(request, self.0.call_timeout(), parse, run);
+        Ok(response.await?.map(convert::admin::end_claim_response))
+    }
+
     async fn get_lock(
         &self,
         request: Request<GetLockRequest>,
@@ -205,9 +221,15 @@ impl AdminService for Admin {
     ) -> Result<Response<ListLocksResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
         let caller = caller(&request);
-        let (request, _quota_guard) = self.admit(request)?;
+        let (mut request, _quota_guard) = self.admit(request)?;
+        let is_oldest = convert::admin::take_oldest(&mut request.page_token);
         let list = convert::admin::list_locks(request, caller.permit());
-        let result = async { self.0.list_locks(list?, limit.at).await };
+        let result = async {
+            match is_oldest {
+                true => Ok(self.0.stalled_lock(&list?)),
+                false => self.0.list_locks(list?, limit.at).await,
+            }
+        };
         limit.respond(result.await.map(convert::admin::list_locks_response))
     }
 

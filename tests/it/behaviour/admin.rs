@@ -1,6 +1,7 @@
 //! The admin service.
 
 mod audit;
+mod end_claim;
 mod get_claim;
 mod listing;
 mod resolve_claim;

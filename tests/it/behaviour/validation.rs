@@ -102,6 +102,8 @@ async fn prepare(f: &Fixture, rpc: &Rpc, name: &str) -> (Rpc, Vec<u8>) {
             receipt = grant.receipt.to_vec();
             if rpc.method == "ResolveClaim" {
                 f.call(complete(name, "a", b"done")).await;
+            }
+            if has("fencing_token") {
                 rpc = set(&rpc, "fencing_token", grant.fencing_token);
             }
         }

@@ -69,6 +69,25 @@ async fn old_server_keeps_a_traced_holder() {
 
 #[tokio::test]
 #[ignore = "make test-upgrade"]
+async fn old_server_neither_renews_nor_frees_an_ended_claim() {
+    side_by_side(WITHOUT_QUORUM, async |[old, new], _| {
+        let (old, new) = (Shell::new(old.grpc), Shell::new(new.grpc));
+        let holder = "k --token token-of-a-test-a";
+        old.exits(0, &format!("claim {holder} --lease 1h")).await;
+        new.exits(0, "claims end k --reason test --yes").await;
+        for call in ["renew claim", "claim", "abandon --effect none"] {
+            old.exits(76, &format!("{call} {holder}")).await;
+        }
+        old.exits(75, "claim k").await;
+        let forget = "claims resolve k --forget --reason test --yes";
+        old.exits(82, forget).await;
+        new.exits(0, &format!("complete {holder}")).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
 async fn old_reads_compressed() {
     for variant in LATEST.variants(WITHOUT_QUORUM) {
         super::compression::check(variant, &released("claimlock")).await;

@@ -1,7 +1,8 @@
 //! The server and the gateway with stderr on a pipe that is full or closed.
 
 use crate::support::calls::{
-    Clients, Rpc, call_all, force_release, inspect_claim, resolve_claim, resolve_inspected,
+    Clients, Rpc, call_all, end_claim, force_release, inspect_claim, resolve_claim,
+    resolve_inspected,
 };
 use crate::support::leases::long_claim;
 use crate::support::metrics::Scrape;
@@ -53,6 +54,7 @@ async fn flood(server: &Program) -> Clients {
         Rpc::new("admin", force_release("r")),
         Rpc::new("resolve", resolve_claim("k", 1)),
         Rpc::new("resolve", resolve_inspected("k")),
+        Rpc::new("resolve", end_claim("k", 1)),
         Rpc::new("resolve", inspect_claim("k", true)),
     ];
     for (method, result) in call_all(&clients, audited, None).await {

@@ -27,6 +27,8 @@ async fn populate(f: &Fixture) -> CompleteRequest {
     })
     .await;
     f.call(long_claim("in flight")).await.claimed();
+    let ended = f.call(long_claim("ended")).await.claimed();
+    assert!(f.end_claim("ended", ended.fencing_token).await.ended);
     claim_and_abandon(claim("abandoned", "a"), AbandonEffect::None).await;
     claim_and_abandon(strict_claim("uncertain", "a"), AbandonEffect::Unknown).await;
     let forgotten = claim_and_abandon(claim("forgotten", "a"), AbandonEffect::Unknown).await;
@@ -44,6 +46,9 @@ async fn populate(f: &Fixture) -> CompleteRequest {
 async fn assert_states(client: &Coordination, late: &CompleteRequest) {
     client.call(claim("in flight", "b")).await.in_flight();
     client.call(renew_claim("in flight", "a")).await.renewed();
+    client.call(claim("ended", "b")).await.in_flight();
+    let ended = client.call(renew_claim("ended", "a")).await;
+    assert_eq!(ended, Outcome::Lost(LossReason::Forced));
     let abandoned = client.call(claim("abandoned", "a")).await;
     assert_eq!(abandoned, Outcome::Lost(LossReason::Released));
     let uncertain = client.call(claim("uncertain", "b")).await;

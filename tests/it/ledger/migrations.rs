@@ -40,7 +40,8 @@ async fn concurrent_instances_migrate_once() {
                 "V12__complete_response",
                 "V13__data_losses",
                 "V14__timeline",
-                "V15__unset_policy"
+                "V15__unset_policy",
+                "V16__end_claim"
             ]
         );
         // The migration lock was released.

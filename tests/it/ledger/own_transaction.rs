@@ -96,6 +96,15 @@ async fn text_body_and_response_retention() {
 }
 
 #[tokio::test]
+async fn ended_claim_can_be_completed() {
+    let (f, app) = start().await;
+    let grant = f.call(claim("k", "a")).await.claimed();
+    assert!(f.end_claim("k", grant.fencing_token).await.ended);
+    app.commit_payment("k", "a").await.unwrap();
+    f.poll_claim(claim("k", "b")).await.replay();
+}
+
+#[tokio::test]
 async fn only_the_completing_token_sees_its_own_completion() {
     let (f, app) = start().await;
     for key in ["own", "taken over", "resolved"] {

@@ -39,6 +39,20 @@ async fn undo(sql: &Client, token: &str) -> Result<String, SqlState> {
 }
 
 #[tokio::test]
+async fn rollback_never_revives_or_frees_an_ended_grant() {
+    let f = start().await;
+    let sql = connect(&f).await;
+    assert_eq!(sql_claim(&sql, "a", TAKE_OVER, 1).await, "claimed");
+    let fencing_token = f.get_claim("k").await.unwrap().fencing_token;
+    assert!(f.end_claim("k", fencing_token).await.ended);
+    assert_eq!(undo(&sql, "a").await.unwrap(), "kept");
+    execute(&sql, "SELECT pg_sleep(0.002)").await;
+    assert_eq!(sql_claim(&sql, "b", TAKE_OVER, 30_000).await, "claimed");
+    assert_eq!(undo(&sql, "b").await.unwrap(), "undone");
+    assert_eq!(sql_claim(&sql, "a", TAKE_OVER, 30_000).await, "lost");
+}
+
+#[tokio::test]
 async fn renew_and_complete_are_hot_updates() {
     let f = start().await;
     // Few enough rows to leave free space in their page.

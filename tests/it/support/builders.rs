@@ -30,7 +30,8 @@ macro_rules! setters {
 }
 
 setters! {
-    SetLease: lease(Duration) = proto_duration, ClaimRequest, RenewClaimRequest, AcquireLockRequest, RenewLockRequest;
+    SetLease: lease(Duration) = proto_duration, ClaimRequest, RenewClaimRequest, AcquireLockRequest, RenewLockRequest,
+        TransferLockRequest;
     SetWait: wait(Duration) = proto_duration, ClaimRequest, AcquireLockRequest;
     SetHoldAtLeast: hold_at_least(Duration) = proto_duration, AcquireLockRequest;
     SetLockDelay: lock_delay(Duration) = proto_duration, AcquireLockRequest;
@@ -41,7 +42,8 @@ setters! {
     SetReceipt: receipt(&Bytes) = Bytes::clone, CompleteRequest;
     SetOperation: operation(&str) = str::to_owned, ClaimRequest;
     SetKeepCheckpoint: keep_checkpoint(bool) = identity, AbandonRequest;
-    SetReason: reason(&str) = str::to_owned, AbandonRequest, ResolveClaimRequest, ForceReleaseLockRequest;
+    SetReason: reason(&str) = str::to_owned, AbandonRequest, ResolveClaimRequest, EndClaimRequest,
+        ForceReleaseLockRequest;
     SetTenant: tenant(&str) = str::to_owned, ClaimRequest, CompleteRequest, AcquireLockRequest, GetClaimRequest,
         GetLockRequest, ResolveClaimRequest, ListClaimsRequest, ListLocksRequest;
     SetScope: scope(&str) = str::to_owned, ClaimRequest, CompleteRequest, GetClaimRequest, ResolveClaimRequest;

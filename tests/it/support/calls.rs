@@ -137,6 +137,7 @@ rpcs! {
     "AcquireLock", "lock", coordination.acquire_lock(AcquireLockRequest = acquire(RESOURCE, "a"));
     "RenewLock", "lock", coordination.renew_lock(RenewLockRequest = renew_lock(RESOURCE, "a"));
     "ReleaseLock", "lock", coordination.release_lock(ReleaseLockRequest = release(RESOURCE, "a"));
+    "TransferLock", "lock", coordination.transfer_lock(TransferLockRequest = transfer(RESOURCE, "a", "b"));
     "WatchLock", "lock or read", coordination.watch_lock(WatchLockRequest = watch_lock(RESOURCE, 0, Duration::ZERO));
     "GetClaim", "read", admin.get_claim(GetClaimRequest = get_claim(KEY));
     "ListClaims", "read", admin.list_claims(ListClaimsRequest = Default::default());
@@ -144,6 +145,7 @@ rpcs! {
     "InspectClaim", "read", admin.inspect_claim(InspectClaimRequest = inspect_claim(KEY, false));
     "ListUncertainClaims", "read", admin.list_uncertain_claims(ListUncertainClaimsRequest = Default::default());
     "ResolveInspectedClaim", "resolve", admin.resolve_inspected_claim(ResolveInspectedClaimRequest = resolve_inspected(KEY));
+    "EndClaim", "resolve", admin.end_claim(EndClaimRequest = end_claim(KEY, 1));
     "GetLock", "read", admin.get_lock(GetLockRequest = get_lock(RESOURCE));
     "ListLocks", "read", admin.list_locks(ListLocksRequest = Default::default());
     "ListLockWaiters", "read", admin.list_lock_waiters(ListLockWaitersRequest = list_waiters(RESOURCE));
@@ -229,6 +231,15 @@ pub fn resolve_claim(key: &str, fencing_token: i64) -> ResolveClaimRequest {
         reason: "a test".to_owned(),
         resolution: Some(Resolution::Complete(response(b"resolved"))),
         ..ResolveClaimRequest::default()
+    }
+}
+
+pub fn end_claim(key: &str, fencing_token: i64) -> EndClaimRequest {
+    EndClaimRequest {
+        key: key.to_owned(),
+        fencing_token,
+        reason: "it hangs".to_owned(),
+        ..EndClaimRequest::default()
     }
 }
 

@@ -1,6 +1,6 @@
 //! A server instance on a backend, with clients.
 
-use super::calls::{force_release, get_claim, get_lock, resolve_claim};
+use super::calls::{end_claim, force_release, get_claim, get_lock, resolve_claim};
 use super::failures::{ErrorDetails, error_details};
 use super::ledger::{IMPORTED, wait_for_row};
 use super::outcome::Request;
@@ -87,6 +87,11 @@ impl Fixture {
             ..resolve_claim(key, fencing_token)
         };
         let response = self.admin().resolve_claim(request).await;
+        response.unwrap().into_inner()
+    }
+
+    pub async fn end_claim(&self, key: &str, fencing_token: i64) -> EndClaimResponse {
+        let response = self.admin().end_claim(end_claim(key, fencing_token)).await;
         response.unwrap().into_inner()
     }
 

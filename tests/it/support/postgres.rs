@@ -422,7 +422,7 @@ async fn migrate(url: &str) {
 }
 
 /// Makes a ledger that lacks migration V14 and those after it.
-pub const UNDO_V14: &str = "DROP FUNCTION claimlock.check_timeline;
+pub const UNDO_V14: &str = "DROP FUNCTION claimlock.check_timeline, claimlock.end_claim;
     DROP TABLE claimlock.timeline;
     DELETE FROM claimlock.schema_additions WHERE version >= 14";
 

@@ -20,7 +20,7 @@ pub(super) fn is_required(field: &FieldDescriptor) -> bool {
     names(field).is_some_and(|names| match names {
         ("Claim", "claim_token") | ("AcquireLock", "lock_token") | ("Abandon", "reason") => false,
         (_, "key" | "resource" | "claim_token" | "lock_token" | "reason" | "etag") => true,
-        ("ResolveClaim", "fencing_token") | ("Header", "name") => true,
+        ("ResolveClaim" | "EndClaim", "fencing_token") | ("Header", "name") => true,
         ("AcknowledgeDataLoss", "id") => true,
         _ => false,
     })
@@ -58,7 +58,7 @@ fn keywords(field: &FieldDescriptor) -> Option<Value> {
         (_, "page_size") => json!({"minimum": 0, "maximum": 1000}),
         (_, "max_holders") => json!({"minimum": 0, "maximum": 10_000}),
         (_, "checkpoint_sequence") => json!({"x-range": [0, (1_i64 << 53) - 1]}),
-        ("ResolveClaim", "fencing_token") => json!({"x-range": [1, i64::MAX]}),
+        ("ResolveClaim" | "EndClaim", "fencing_token") => json!({"x-range": [1, i64::MAX]}),
         (_, "fencing_token" | "known_fencing_token") => json!({"x-range": [0, i64::MAX]}),
         _ => return None,
     })

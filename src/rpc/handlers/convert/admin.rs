@@ -4,13 +4,14 @@ use super::locks::{to_holder, to_i32};
 use super::{claims, locks, parse_enum, proto, stored_response, to_duration, to_timestamp};
 use claimlock_common::trace::TraceId;
 use claimlock_domain::claim::{
-    ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim, Resolved,
+    ClaimInfo, ClaimState, EndClaim, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim,
+    Resolved,
 };
 use claimlock_domain::failure::{Failure, InvalidValue, Violations};
 use claimlock_domain::limits::Limits;
 use claimlock_domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
 use claimlock_domain::name::{ClaimId, LockId, OperatorReason, Prefix, Tenant};
-use claimlock_domain::page::{Page, Position};
+use claimlock_domain::page::{OLDEST_PAGE_TOKEN, Page, Position};
 use claimlock_domain::permit::{Permit, Role, TenantFilter};
 use std::collections::HashMap;
 
@@ -52,6 +53,15 @@ fn page_size(number: i32) -> Result<usize, InvalidValue> {
             "page_size must be 0 to {MAX_PAGE_SIZE}"
         ))),
     }
+}
+
+/// Whether this is [`OLDEST_PAGE_TOKEN`]. If so, clears it, because it is not a position.
+pub(in crate::rpc) fn take_oldest(page_token: &mut String) -> bool {
+    let is_oldest = page_token == OLDEST_PAGE_TOKEN;
+    if is_oldest {
+        page_token.clear();
+    }
+    is_oldest
 }
 
 pub(in crate::rpc) fn list_claims(
@@ -128,6 +138,7 @@ pub(super) fn to_claim_info(claim: ClaimInfo) -> proto::ClaimInfo {
         checkpoint_bytes: claim.checkpoint_bytes,
         taken_over: claim.taken_over,
         abandon_reason: claim.abandon_reason,
+        ended_by_operator: claim.ended_by_operator.then_some(true),
         trace_id: claim.trace_id,
     }
 }
@@ -188,6 +199,29 @@ pub(in crate::rpc) fn resolve_claim_response(resolved: Resolved) -> proto::Resol
     proto::ResolveClaimResponse {
         resolved: resolved.resolved,
         claim: resolved.after.map(to_claim_info),
+    }
+}
+
+pub(in crate::rpc) fn end_claim(request: proto::EndClaimRequest) -> Result<EndClaim, Failure> {
+    let mut violations = Violations::default();
+    let id = claims::claim_id(&mut violations, request.tenant, request.scope, request.key);
+    let fencing_token = positive_fencing_token(request.fencing_token);
+    let fencing_token = violations.check("fencing_token", fencing_token);
+    let reason = violations.check("reason", OperatorReason::parse(request.reason));
+    let parts = || {
+        Some(EndClaim {
+            id: id?,
+            fencing_token: fencing_token?,
+            reason: reason?,
+        })
+    };
+    violations.finish(parts())
+}
+
+pub(in crate::rpc) fn end_claim_response(ended: Resolved) -> proto::EndClaimResponse {
+    proto::EndClaimResponse {
+        ended: ended.resolved,
+        claim: ended.after.map(to_claim_info),
     }
 }
 

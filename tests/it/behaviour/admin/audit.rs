@@ -94,6 +94,23 @@ async fn resolutions(f: &mut Fixture) {
 }
 
 #[behaviour(claims)]
+async fn ending_a_claim(f: &mut Fixture) {
+    let logs = Logs::capture();
+    let fence = grant(f, claim("k", "a")).await.fencing_token;
+    for (count, fencing_token, done, suffix) in
+        [(1, fence + 1, "no", ""), (2, fence, "yes", " ended=yes")]
+    {
+        let request = calls::end_claim("k", fencing_token).reason(REASON);
+        f.admin().end_claim(request).await.unwrap();
+        let fields =
+            json!({"what": "end_claim", "done": done, "key": "k", "fencing_token": fencing_token});
+        let line = last_line(&logs, count, fields);
+        let before = line["before"].as_str().unwrap();
+        assert_eq!(line["after"], format!("{before}{suffix}"));
+    }
+}
+
+#[behaviour(claims)]
 async fn states_have_their_api_names(f: &mut Fixture) {
     let logs = Logs::capture();
     for (count, state, name) in [

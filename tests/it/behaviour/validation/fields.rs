@@ -70,7 +70,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         (_, "page_size") => [bad([-1, 1001, MIN, MAX]), good([0, 1, 1000])].concat(),
         (_, "page_token") => bad(["x", "%%%", "AAAA", "zzzzzzzzzzzzzzzz", "é", "a\0b", "==", &"A".repeat(100_000)]),
         (_, "state") => enumeration(5),
-        ("ResolveClaim", "fencing_token") => [bad([0, -1, i64::MIN]), good([1, i64::MAX])].concat(),
+        ("ResolveClaim" | "EndClaim", "fencing_token") => [bad([0, -1, i64::MIN]), good([1, i64::MAX])].concat(),
         ("ForceReleaseLock", "fencing_token") | (_, "known_fencing_token") => [bad([-1, i64::MIN]), good([0, 1, i64::MAX])].concat(),
         (_, "id") => [bad(["", "3f9a1c07be4", "3f9a1c07be42a", "3f9a1c07be4x"]), good(["3F9a1c07be42"])].concat(),
         (_, "etag") => bad(["", "a\0"]),

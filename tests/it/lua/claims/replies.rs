@@ -97,6 +97,28 @@ async fn complete_replies() {
 }
 
 #[tokio::test]
+async fn force_end_replies_and_rollbacks() {
+    let mut s = Runner::start().await;
+    s.freeze();
+    let force_end = |fence: i64| call!("force_end_claim", fence, "it hangs", MAX_RETENTION_MS);
+    let fence = s.grant(claim("a")).await;
+    s.check_late(force_end(fence)).await;
+    s.check_read_only(force_end(fence + 1), "left _").await;
+    s.check(force_end(fence), "resolved _ _").await;
+    s.check_read_only(force_end(fence), "resolved _ _").await;
+    s.check_read_only(undo("a"), "kept").await;
+
+    // The rollback of a takeover restores the grant, still ended.
+    s.advance(60);
+    s.grant(claim("b")).await;
+    s.check(undo("b"), "undone").await;
+    s.check(renew("a"), "lost FORCED").await;
+    s.check(complete("a", "done"), "completed _").await;
+    s.scripts.assert_header_was_seen("force_end_claim");
+    s.finish().await;
+}
+
+#[tokio::test]
 async fn late_command_changes_nothing() {
     let mut s = Runner::start().await;
     let fence = s.grant(claim("a")).await;

@@ -133,6 +133,7 @@ async fn empty_message_names_required_fields() {
             "AcquireLock" | "GetLock" | "WatchLock" | "ListLockWaiters" => "resource",
             "RenewLock" | "ReleaseLock" => "resource lock_token",
             "ResolveClaim" => "key fencing_token reason resolution",
+            "EndClaim" => "key fencing_token reason",
             "ForceReleaseLock" => "resource reason",
             "ResolveInspectedClaim" => "key etag reason resolution",
             "AcknowledgeDataLoss" => "id reason",
