@@ -1,8 +1,9 @@
 //! `claimlock claims`: administrative commands for claims.
 
-mod batch;
+pub(super) mod batch;
 mod bulk;
 mod conditions;
+pub(super) mod end;
 mod export;
 mod filter;
 mod get;
@@ -34,7 +35,7 @@ Examples:
   Let your own program decide about every uncertain claim:
     claimlock claims reconcile -- ./check-payment";
 
-/// List, inspect and resolve claims
+/// List, inspect, end and resolve claims
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub struct ClaimsCommand {
@@ -46,6 +47,7 @@ pub struct ClaimsCommand {
 enum Command {
     Ls(ls::Ls),
     Get(get::Get),
+    End(end::End),
     Match(plan::Match),
     Resolve(Box<resolve::Resolve>),
     Reconcile(reconcile::Reconcile),
@@ -56,6 +58,7 @@ impl ClaimsCommand {
         match self.command {
             Command::Ls(ls) => ls.run().await,
             Command::Get(get) => get.run().await,
+            Command::End(end) => end.run().await,
             Command::Match(plan) => plan.run().await,
             Command::Resolve(resolve) => resolve.run().await,
             Command::Reconcile(reconcile) => reconcile.run().await,

@@ -2,11 +2,12 @@
 
 mod get;
 mod ls;
-mod release;
+pub(super) mod release;
 mod watch;
 
 use std::process::ExitCode;
 
+use claimlock_client::internal::resource_name;
 use claimlock_client::proto::{GetLockRequest, LockHolder, LockInfo, LockMode};
 use claimlock_client::{Client, json};
 use clap::{Args, Subcommand};
@@ -52,16 +53,17 @@ impl LocksCommand {
     }
 }
 
-async fn fetch(client: &Client, resource: &str) -> Result<LockInfo, Error> {
+/// Reads the lock with the name that the user typed.
+async fn fetch(client: &Client, name: &str) -> Result<LockInfo, Error> {
     let response = client
         .get_lock(GetLockRequest {
-            resource: resource.to_owned(),
+            resource: resource_name(name),
             ..Default::default()
         })
         .await?;
     response.lock.ok_or_else(|| Error::Outcome {
         code: exit::NO_RECORD,
-        text: format!("the lock {resource:?} is free"),
+        text: format!("the lock {name:?} is free"),
     })
 }
 
@@ -77,8 +79,26 @@ pub(crate) fn mode(mode: LockMode) -> &'static str {
     }
 }
 
+/// The lock's name on the server, and the typed name if that is its hash.
+fn name(resource: &str, typed: &str) -> String {
+    match resource != typed && resource == resource_name(typed) {
+        true => format!("{} ({})", text(resource), text(typed)),
+        false => text(resource),
+    }
+}
+
+/// The time until the lock is free, unless it is renewed or released. While it has holders, the
+/// server does not report their lock delay or minimum hold, so the time is a lower bound.
+fn free_in(lock: &LockInfo) -> String {
+    let leases = lock.holders.iter().filter_map(|holder| holder.lease_left);
+    match leases.max_by_key(|left| left.seconds) {
+        Some(longest) => format!("{}+", duration(Some(longest))),
+        None => duration(lock.free_in),
+    }
+}
+
 /// Formats all fields of a lock, followed by a table of its holders.
-fn details(lock: &LockInfo) -> String {
+fn details(lock: &LockInfo, typed_name: &str) -> String {
     // Destructured so that a new protobuf field causes a compile error.
     let LockInfo {
         tenant,
@@ -86,14 +106,14 @@ fn details(lock: &LockInfo) -> String {
         holders,
         queue_length,
         fencing_token,
-        free_in,
+        free_in: _,
     } = lock;
     let mut details = table::pairs(&[
         ("tenant", text(tenant)),
-        ("resource", text(resource)),
+        ("resource", name(resource, typed_name)),
         ("fencing token", fencing_token.to_string()),
         ("waiting", queue_length.to_string()),
-        ("free in", duration(*free_in)),
+        ("free in", free_in(lock)),
         ("holders", holders.len().to_string()),
     ]);
     if !holders.is_empty() {

@@ -1,6 +1,8 @@
 //! `claimlock claims`.
 
 use super::*;
+use crate::support::builders::SetLease as _;
+use crate::support::claims::strict_claim;
 use crate::support::filling::claim_all;
 use crate::support::requests::response;
 use serde_json::Value;
@@ -76,6 +78,8 @@ async fn list_pagination() {
     let table = sh.stdout(0, "claims ls").await;
     assert_eq!(table.matches("KEY").count(), 1);
     assert!(table.lines().count() > keys.len());
+    let running = listed(&sh, "claims ls --state in-flight", "key").await;
+    assert_eq!(running, keys);
     let limited = sh.exits(0, "claims ls --limit 700").await;
     assert_eq!(limited.stdout.lines().count(), 701);
 }
@@ -151,9 +155,17 @@ async fn rejected_resolve_changes_nothing() {
     let current = uncertain(&mut f, "k").await;
     let live = f.call(claim("live", "a")).await.claimed().fencing_token;
     let by_token = format!("live --forget --fencing-token {live}");
+    let json = "--header Content-Type:application/problem+json;charset=utf-8";
+    sh.write("text", "{'id': 7}");
+    let header = r#"{"name": "content-type", "valueText": "application/json"}"#;
+    let response = format!(r#"{{"headers": [{header}], "bodyText": "paid"}}"#);
+    sh.write(
+        "lines",
+        format!(r#"{{"key": "k", "etag": "e", "response": {response}}}"#),
+    );
     let before = f.redis.dump().await;
     for (arguments, code, message) in [
-        ("live --forget --yes", 82, "lease"),
+        ("live --forget --yes", 82, "claimlock claims end live"),
         (&by_token, 82, "lease"),
         ("k --erase-response --yes", 82, "response"),
         ("k --forget --fencing-token 1", 82, current.as_str()),
@@ -162,6 +174,12 @@ async fn rejected_resolve_changes_nothing() {
         ("k --yes", 2, "--complete"),
         ("k --forget --complete --yes", 2, "cannot be used with"),
         ("k --forget --status 201 --yes", 2, "cannot be used with"),
+        ("k --complete --value 1 --status 201", 2, "cannot be used"),
+        ("k --forget --value 1 --yes", 2, "cannot be used with"),
+        ("k --complete --value text --yes", 2, "not JSON"),
+        (&format!("k --complete --body text {json} --yes"), 2, "JSON"),
+        ("--from lines --complete --yes", 2, "not JSON"),
+        ("--from lines --complete --value 1 --yes", 2, "many users"),
     ] {
         let line = format!("claims resolve {arguments} --reason test");
         sh.fails(code, &line, &[message]).await;
@@ -172,4 +190,51 @@ async fn rejected_resolve_changes_nothing() {
     sh.fails(2, line, &["--reason"]).await;
     assert_eq!(sh.run(line, &["--reason", " "]).await.code, 2);
     assert_eq!(f.redis.dump().await, before);
+}
+
+#[tokio::test]
+async fn find_end_and_resolve_a_hung_claim() {
+    let (mut f, sh) = setup().await;
+    for key in ["hung", "b", "a", "z"] {
+        f.call(strict_claim(key, "a").lease(HOUR)).await.claimed();
+    }
+    let oldest = rows(&sh.stdout(0, "claims ls --state in-flight --limit 2").await);
+    assert!(oldest[0].ends_with("|HOLDER|TRACE ID"), "{oldest:?}");
+    let keys = oldest[1..].iter().map(|row| row.split('|').next().unwrap());
+    assert_eq!(Vec::from_iter(keys), ["hung", "b"]);
+
+    let ended = sh.stdout(0, "claims end hung --reason stuck --yes").await;
+    assert_contains(&ended, &["expires in 59m", "uncertain"]);
+    let shown = sh.stdout(0, "claims get hung").await;
+    assert_rows(&shown, &["state|in-flight,ended", "abandon reason|stuck"]);
+    assert_contains(&sh.stdout(0, "claims ls").await, &["in-flight,ended"]);
+    let forget = "claims resolve hung --forget --reason none --yes";
+    sh.fails(82, forget, &["it was ended", "59m"]).await;
+    f.advance(HOUR);
+    sh.exits(0, forget).await;
+}
+
+#[tokio::test]
+async fn rejected_end_changes_nothing() {
+    let (f, sh) = setup().await;
+    let live = f.call(claim("live", "a")).await.claimed().fencing_token;
+    f.call(claim("done", "a")).await.claimed();
+    f.call(complete("done", "a", b"")).await;
+    let before = f.redis.dump().await;
+    for (arguments, code, message) in [
+        ("live --fencing-token 1", 82, &*live.to_string()),
+        ("done --yes", 82, "completed"),
+        ("live --scope other --yes", 66, "not found"),
+        ("live", 2, "--yes"),
+    ] {
+        let line = format!("claims end {arguments} --reason test");
+        sh.fails(code, &line, &[message]).await;
+    }
+    sh.fails(2, "claims end live --yes", &["--reason"]).await;
+    assert_eq!(f.redis.dump().await, before);
+
+    let line = format!("claims end live --fencing-token {live} --reason test -o json");
+    let result = sh.exits(0, &line).await.json();
+    assert_eq!(result["ended"], true);
+    assert_eq!(result["after"]["endedByOperator"], true);
 }

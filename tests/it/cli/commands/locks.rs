@@ -23,20 +23,38 @@ async fn list() {
     let header = "RESOURCE|TENANT|MODE|WAITING|LEASE|HELD FOR|FREE IN|HOLDER";
     assert_rows(&table, &[header, "lingers|default|-|0|-|-|59m|-"]);
     for (start, end) in [
-        ("excl|default|exclusive|0|59m|", "holder a"),
+        ("excl|default|exclusive|0|59m|", "|59m+|holder a"),
         ("shared|default|shared|0|", "and 2 more"),
     ] {
         let is_match = |row: &String| row.starts_with(start) && row.ends_with(end);
         assert!(rows(&table).iter().any(is_match), "{table}");
     }
     for (flags, expected) in [
-        ("--prefix s", "shared"),
         ("--tenant other", ""),
         ("--all-tenants --tenant other", "excl lingers shared"),
     ] {
         let names = listed(&sh, &format!("locks ls {flags}"), "resource").await;
         assert_eq!(names.join(" "), expected, "{flags}");
     }
+}
+
+#[tokio::test]
+async fn hashed_name_matches_only_in_full() {
+    let (f, sh) = setup().await;
+    let hash = claimlock_client::internal::resource_name("digest:Zoë");
+    for name in [&hash, "digest:Bob", "other"] {
+        f.call(acquire(name, "a")).await.acquired();
+    }
+    let partial = sh.exits(0, "locks ls --prefix digest: -o json").await;
+    assert_eq!(partial.json()["resource"], "digest:Bob");
+    assert_contains(&partial.stderr, &["matches only in full"]);
+    for command in ["locks ls --prefix", "locks get"] {
+        let table = sh.exits(0, &format!("{command} digest:Zoë")).await.stdout;
+        assert_contains(&table, &[&format!("{hash} (digest:Zoë)"), "s+"]);
+    }
+    let release = "locks release digest:Zoë --reason test --yes";
+    sh.exits(0, release).await;
+    sh.fails(66, release, &["digest:Zoë"]).await;
 }
 
 #[tokio::test]

@@ -132,6 +132,33 @@ async fn confirmation_prompt() {
 }
 
 #[tokio::test]
+async fn only_the_displayed_grant_is_ended() {
+    let (mut f, sh) = setup().await;
+    f.call(claim("k", "a")).await.claimed();
+    let mut session = Session::start(&sh, "claims end k --reason test");
+    wait_for_screen(&sh, "runs the work again").await;
+    wait_for_screen(&sh, "[y/N]").await;
+    f.advance(HOUR);
+    f.call(claim("k", "b")).await.claimed();
+    session.press("y\n").await;
+    assert_eq!(session.exit_code().await, 82);
+    assert_eq!(f.get_claim("k").await.unwrap().ended_by_operator, None);
+}
+
+#[tokio::test]
+async fn only_the_displayed_holder_is_released() {
+    let (f, sh) = setup().await;
+    f.call(acquire("r", "a")).await.acquired();
+    let mut session = Session::start(&sh, "locks release r --reason test");
+    wait_for_screen(&sh, "[y/N]").await;
+    f.call(release("r", "a")).await.released();
+    f.call(acquire("r", "b")).await.acquired();
+    session.press("y\n").await;
+    assert_eq!(session.exit_code().await, 82);
+    assert_eq!(f.get_lock("r").await.unwrap().holders.len(), 1);
+}
+
+#[tokio::test]
 async fn lost_lock_keeps_its_delay() {
     let (f, _) = setup().await;
     let (proxy, sh) = proxied(&f);

@@ -9,7 +9,7 @@ use claimlock_client::{Client, Failure};
 use clap::Args;
 
 use super::super::data_loss::warn_of_lost_claims;
-use super::super::records::claim::{Claim, is_unresolved, state};
+use super::super::records::claim::{Claim, is_unresolved, state_and_ending};
 use super::StateArg;
 use super::filter::{Filter, age_of, note_near_misses};
 use super::ids::CallArg;
@@ -29,13 +29,17 @@ Examples:
     claimlock claims ls --state uncertain --operation charge --min-age 1h \\
       -o json > claims.jsonl
 
+  Show the five oldest running claims, with their holders and trace IDs:
+    claimlock claims ls --state in-flight --all-tenants --limit 5
+
   Find a key in every scope:
     claimlock claims ls --key order-1001 --all-tenants
 
   Print the keys of one customer:
     claimlock claims ls --prefix 'customer-7/' -o json | jq -r .key
 
-Results are unordered, and concurrent changes may or may not appear. Age counts from the grant, \
+Results are unordered, except that --state in-flight lists the oldest first. Concurrent changes may \
+or may not appear. A state with \",ended\" is that of a claim after claims end. Age counts from the grant, \
 or with --state uncertain from the end of the lease. JSON output is one ClaimInfo message per line; \
 a claim whose lease has expired also has the other fields of InspectedClaim, such as the etag.
 
@@ -75,8 +79,14 @@ pub(super) struct Ls {
 impl Ls {
     pub(super) async fn run(self) -> Result<ExitCode, Error> {
         let client = self.list.client()?;
-        let uses_index = self.state == Some(StateArg::Uncertain);
-        let row = if uses_index { uncertain_row } else { row };
+        let (row, more_columns): (fn(&Claim) -> _, &[_]) = match self.state {
+            Some(StateArg::Uncertain) => (
+                uncertain_row,
+                &["OPERATION", "EXPIRES", "CHECKPOINT", "REASON"],
+            ),
+            Some(StateArg::InFlight) => (in_flight_row, &["TRACE ID"]),
+            _ => (row, &[]),
+        };
         let mut listing = Listing {
             format: self.list.output.format,
             limit: self.list.limit,
@@ -90,11 +100,7 @@ impl Ls {
             row: &|claim: &Claim| [row(claim), self.call.ids(&claim.info)].concat(),
             json: &|claim| self.call.to_json(claim),
         };
-        if uses_index {
-            listing
-                .header
-                .extend(["OPERATION", "EXPIRES", "CHECKPOINT", "REASON"]);
-        }
+        listing.header.extend(more_columns);
         if self.call.call.is_some() {
             listing.header.extend([
                 "REFERENCE",
@@ -102,9 +108,10 @@ impl Ls {
                 "DOWNSTREAM KEY (TENANT SET)",
             ]);
         }
-        let page = async |page_size, page_token| match uses_index {
-            true => self.uncertain_page(&client, page_token).await,
-            false => self.page(&client, page_size, page_token).await,
+        let page = async |page_size, page_token| match self.state {
+            Some(StateArg::Uncertain) => self.uncertain_page(&client, page_token).await,
+            Some(StateArg::InFlight) => self.oldest_first(&client).await,
+            _ => self.page(&client, page_size, page_token).await,
         };
         listing.print(page).await?;
         note_near_misses(self.near_misses.load(Ordering::Relaxed));
@@ -137,6 +144,20 @@ impl Ls {
             items: self.select(response.claims),
             next: response.next_page_token,
         })
+    }
+
+    /// Reads all pages as one, which is bounded by the number of running requests.
+    async fn oldest_first(&self, client: &Client) -> Result<Page<Claim>, Failure> {
+        const PAGE_SIZE: i32 = 500;
+        let mut all = self.page(client, PAGE_SIZE, String::new()).await?;
+        while !all.next.is_empty() {
+            let page = self.page(client, PAGE_SIZE, all.next).await?;
+            all.items.extend(page.items);
+            all.next = page.next;
+        }
+        let claimed_at = |claim: &Claim| claim.info.claimed_at.map(|at| (at.seconds, at.nanos));
+        all.items.sort_by_key(claimed_at);
+        Ok(all)
     }
 
     async fn page(
@@ -186,7 +207,7 @@ fn row(
         text(&claim.key),
         text(&claim.scope),
         text(&claim.tenant),
-        state(claim).to_owned(),
+        state_and_ending(claim),
         claim.attempt.to_string(),
         duration(claim.lease_left),
         match details.lease_ended_ago {
@@ -195,6 +216,10 @@ fn row(
         },
         text(&claim.holder),
     ]
+}
+
+fn in_flight_row(claim: &Claim) -> Vec<String> {
+    [row(claim), vec![text(&claim.info.trace_id)]].concat()
 }
 
 fn uncertain_row(claim: &Claim) -> Vec<String> {

@@ -10,15 +10,15 @@ use clap::builder::NonEmptyStringValueParser;
 use futures_util::TryFutureExt as _;
 use serde_json::json;
 
+use super::super::change::ChangeError;
 use super::super::records::claim::{Claim, fields, state, to_json};
 use super::super::records::database::DatabaseArgs;
-use super::super::records::{advice, lookup};
+use super::super::records::{advice, lookup, response as stored};
 use super::batch::{Change, describe_change};
 use super::bulk;
 use crate::calls::complete::{header, response};
 use crate::connection::ConnectionArgs;
 use crate::terminal::confirm::{Confirm, not_applied};
-use crate::terminal::humanize::duration;
 use crate::terminal::input::{Input, usage};
 use crate::terminal::output;
 use crate::terminal::output::{Format, TableOutput, note};
@@ -35,6 +35,10 @@ Examples:
       --header 'content-type: application/json' --body response.json \\
       --reason 'charged, see bank ref 88'
 
+  The same for a function, whose retry returns this value:
+    claimlock claims resolve order-1001 --complete --value '{\"id\": \"ch-42\"}' \\
+      --reason 'charged, see bank ref 88'
+
   The card was not charged, so allow a retry:
     claimlock claims resolve order-1001 --forget \\
       --reason 'not charged, see bank ref 88'
@@ -48,13 +52,14 @@ Examples:
     claimlock claims resolve --from unpaid.jsonl --forget --reason 'outage 7'
 
 Prints the claim before and after the change, and records the reason in the server's audit log. \
-The claim is not modified if its lease is active or it has changed since it was inspected.
+The claim is not modified if its lease is active or it has changed since it was inspected. If its \
+holder hangs, use claims end first.
 
 --fencing-token and --yes do not say what was inspected. They refuse to complete or forget a claim \
 that changed after its lease had ended, unless --overwrite is given.
 
 With --from and --complete, each claim gets the StoredResponse in the \"response\" field of its \
-line, or else only --status. Write its content as bodyText or bodyJson, and a header's as valueText; \
+line, or else only --status or --value null. Write its content as bodyText or bodyJson, and a header's as valueText; \
 body and value are base64. With --from and --tenant, a line of another tenant is an error.
 
 ",
@@ -112,6 +117,10 @@ pub(super) struct Resolve {
     /// With --fencing-token or --yes: also resolve a claim that changed after its lease had ended
     #[arg(long)]
     overwrite: bool,
+
+    /// With --complete: the value that a function returns on a retry, instead of an HTTP response
+    #[arg(long, value_name = "JSON", allow_negative_numbers = true, conflicts_with_all = OTHER_THAN_COMPLETE, conflicts_with_all = ["status", "headers", "body"])]
+    value: Option<String>,
 
     /// With --complete: response status, such as an HTTP status code
     #[arg(long, value_name = "NUMBER", conflicts_with_all = OTHER_THAN_COMPLETE)]
@@ -174,18 +183,19 @@ impl Action {
 impl Resolve {
     pub(super) async fn run(self) -> Result<ExitCode, Error> {
         if let Some(input) = &self.from {
-            if self.body.is_some() || !self.headers.is_empty() {
+            let has_value = self.value.as_ref().is_some_and(|value| value != "null");
+            if has_value || self.body.is_some() || !self.headers.is_empty() {
                 return Err(usage(
-                    "--body and --header would replay one response to many users; with --from, \
-                     give each line its own \"response\", or pass only --status",
+                    "--body, --header and --value would replay one response to many users; with \
+                     --from, give each line its own \"response\", or pass only --status or \
+                     --value null",
                 ));
             }
             let only = self.connection.explicit_tenant();
             let changes = bulk::read(input, &self.resolution()?, &self.reason, only)?;
             bulk::note_other_tenant(&changes, &self.connection.tenant()?);
             let client = self.connection.client()?;
-            self.warn(changes.iter().map(|c| c.claim.info.clone()).collect())
-                .await;
+            self.warn(&changes).await;
             let confirm = (!self.dry_run).then_some(&self.confirm);
             return bulk::run(&client, &changes, confirm, self.output.format).await;
         }
@@ -201,8 +211,13 @@ impl Resolve {
             .or_else(async |e| Err(lookup::explain(e, key, self.output.format, connect).await))
             .await?;
         let refusal = self.refusal(&before);
+        let mut change = Change {
+            claim: before.clone(),
+            resolution,
+            reason: self.reason.clone(),
+        };
         if refusal.is_none() {
-            self.warn(vec![before.info.clone()]).await;
+            self.warn(std::slice::from_ref(&change)).await;
         }
         if !is_pinned {
             if let Some(why) = refusal {
@@ -212,11 +227,6 @@ impl Resolve {
             let details = before.describe(Vec::new()) + &warning.unwrap_or_default();
             self.confirm.prompt(&details, self.action.question())?;
         }
-        let mut change = Change {
-            claim: before.clone(),
-            resolution,
-            reason: self.reason.clone(),
-        };
         if let Some(etag) = refusal
             .as_ref()
             .map(|_| REFUSED_ETAG)
@@ -224,7 +234,13 @@ impl Resolve {
         {
             etag.clone_into(&mut change.claim.details.etag);
         }
-        let (resolved, after) = change.send(&client).await?;
+        let (resolved, after) = match change.send(&client).await {
+            // No attempt can have matched that etag.
+            Err(ChangeError::ChangedBeforeRetry(_)) if refusal.is_some() => {
+                (false, Some(before.info.clone()))
+            }
+            result => result?,
+        };
         match self.output.format {
             Format::Json => {
                 let (before, after) = (to_json(&before.info), after.as_ref().map(to_json));
@@ -244,7 +260,17 @@ impl Resolve {
     }
 
     /// Says what completing or forgetting does not stop.
-    async fn warn(&self, claims: Vec<ClaimInfo>) {
+    async fn warn(&self, changes: &[Change]) {
+        let claims = Vec::from_iter(changes.iter().map(|change| change.claim.info.clone()));
+        let may_need_value = |change: &Change| match &change.resolution {
+            Resolution::Complete(response) if !stored::is_http(&change.claim.info) => {
+                response.status != 0 || response.headers.is_empty()
+            }
+            _ => false,
+        };
+        if changes.iter().any(may_need_value) {
+            note("warning: the operation is not an HTTP request; a function's retry needs --value");
+        }
         if self.action.complete || self.action.forget {
             let database = self.database.if_usable();
             advice::warn(database.as_ref(), &claims, self.action.complete).await;
@@ -257,8 +283,13 @@ impl Resolve {
     fn resolution(&self) -> Result<Resolution, Error> {
         Ok(match &self.action {
             Action { complete: true, .. } => {
-                let response = response(self.status, self.headers.clone(), self.body.as_ref())?;
-                Resolution::Complete(response.unwrap_or_default())
+                let response = match &self.value {
+                    Some(json) => stored::value(json),
+                    None => response(self.status, self.headers.clone(), self.body.as_ref())?
+                        .unwrap_or_default(),
+                };
+                stored::check(&response).map_err(usage)?;
+                Resolution::Complete(response)
             }
             Action { forget: true, .. } => Resolution::Forget(Forget {}),
             Action {
@@ -281,10 +312,7 @@ impl Resolve {
             return Some(describe_change(Some(claim)));
         }
         if claim.state() == ClaimState::InFlight {
-            return Some(format!(
-                "its lease is active for another {}; only the holder can complete or abandon it",
-                duration(claim.lease_left)
-            ));
+            return Some(super::end::advice(claim));
         }
         if action.erase_response && claim.state() != ClaimState::Completed {
             return Some(format!(

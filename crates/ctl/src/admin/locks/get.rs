@@ -9,7 +9,6 @@ use clap::Args;
 use super::{details, fetch, mode, to_json};
 use crate::connection::ConnectionArgs;
 use crate::terminal::humanize::{duration, text};
-use crate::terminal::input::lock_name;
 use crate::terminal::output;
 use crate::terminal::output::{Format, TableOutput, note};
 use crate::terminal::table::Table;
@@ -37,7 +36,6 @@ JSON output is the LockInfo message. With --waiters, it is the ListLockWaitersRe
 #[command(after_help = HELP)]
 pub(super) struct Get {
     /// The locked resource
-    #[arg(value_parser = lock_name())]
     name: String,
 
     /// Show only the waiters
@@ -56,22 +54,23 @@ impl Get {
         let client = self.connection.client()?;
         let lock = fetch(&client, &self.name).await?;
         let queue = client.list_lock_waiters(ListLockWaitersRequest {
-            resource: self.name,
+            resource: lock.resource.clone(),
             ..Default::default()
         });
+        let details = details(&lock, &self.name);
         let text = match (self.output.format, self.waiters) {
             (Format::Json, false) => format!("{}\n", to_json(&lock)),
             (Format::Json, true) => {
                 json::to_value("ListLockWaitersResponse", &queue.await?).to_string() + "\n"
             }
             (Format::Table, true) => table(&queue.await?.waiters),
-            (Format::Table, false) if lock.queue_length == 0 => details(&lock),
+            (Format::Table, false) if lock.queue_length == 0 => details,
             (Format::Table, false) => match queue.await {
-                Ok(queue) => format!("{}\n{}", details(&lock), table(&queue.waiters)),
+                Ok(queue) => format!("{details}\n{}", table(&queue.waiters)),
                 // The holders are still worth printing.
                 Err(failure) => {
                     note(format_args!("cannot list the waiters: {failure}"));
-                    details(&lock)
+                    details
                 }
             },
         };

@@ -6,7 +6,7 @@ use claimlock_client::internal::resource_name;
 use claimlock_client::proto::{ListLocksRequest, LockInfo};
 use clap::Args;
 
-use super::{mode, to_json};
+use super::{free_in, mode, name, to_json};
 use crate::terminal::humanize::{NONE, duration, text};
 use crate::terminal::listing::{ListArgs, Listing, Page};
 use crate::terminal::output::note;
@@ -24,6 +24,9 @@ Examples:
 
 Results are unordered, and concurrent changes may or may not appear. Each lock includes up to ten \
 holders; claimlock locks get shows all. JSON output is one LockInfo message per line.
+
+FREE IN assumes that no holder renews or releases; + means that a lock delay or a minimum hold may \
+add to it.
 
 ",
     exit::codes!(
@@ -47,6 +50,11 @@ impl Ls {
         let prefix = resource_name(&self.list.prefix);
         if prefix != self.list.prefix {
             note("names with such text are hashed, so --prefix matches only a whole name");
+        } else if !prefix.is_empty() && !prefix.starts_with("utf8-sha256:") {
+            note(
+                "a name that is not ASCII, or is over 255 bytes, is hashed and matches only in \
+                 full; to list those, use --prefix utf8-sha256:",
+            );
         }
         let listing = Listing {
             format: self.list.output.format,
@@ -55,7 +63,7 @@ impl Ls {
             header: vec![
                 "RESOURCE", "TENANT", "MODE", "WAITING", "LEASE", "HELD FOR", "FREE IN", "HOLDER",
             ],
-            row: &row,
+            row: &|lock| row(lock, &self.list.prefix),
             json: &to_json,
         };
         let page = async |page_size, page_token| {
@@ -78,7 +86,7 @@ impl Ls {
 }
 
 /// Shows the first holder and the number of other holders in the response.
-fn row(lock: &LockInfo) -> Vec<String> {
+fn row(lock: &LockInfo, typed_name: &str) -> Vec<String> {
     let first = lock.holders.first();
     let none = || NONE.to_owned();
     let holder = first.map_or_else(none, |first| match lock.holders.len() - 1 {
@@ -86,13 +94,13 @@ fn row(lock: &LockInfo) -> Vec<String> {
         others => format!("{} and {others} more", text(&first.holder)),
     });
     vec![
-        text(&lock.resource),
+        name(&lock.resource, typed_name),
         text(&lock.tenant),
         first.map_or(NONE, |holder| mode(holder.mode())).to_owned(),
         lock.queue_length.to_string(),
         first.map_or_else(none, |first| duration(first.lease_left)),
         first.map_or_else(none, |first| duration(first.held_for)),
-        duration(lock.free_in),
+        free_in(lock),
         holder,
     ]
 }

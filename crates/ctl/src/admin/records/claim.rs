@@ -112,6 +112,14 @@ pub(crate) fn state(claim: &ClaimInfo) -> &'static str {
     }
 }
 
+/// The state, and whether an operator has ended the grant. One word, for `awk`.
+pub(crate) fn state_and_ending(claim: &ClaimInfo) -> String {
+    match claim.ended_by_operator() {
+        true => format!("{},ended", state(claim)),
+        false => state(claim).to_owned(),
+    }
+}
+
 pub(crate) fn to_json(claim: &ClaimInfo) -> Value {
     json::to_value("ClaimInfo", claim)
 }
@@ -140,13 +148,14 @@ pub(crate) fn fields(claim: &ClaimInfo) -> Vec<(&'static str, String)> {
         taken_over,
         abandon_reason,
         trace_id,
+        ended_by_operator: _,
     } = claim;
     vec![
         ("tenant", text(tenant)),
         ("scope", text(scope)),
         ("key", text(key)),
         ("operation", text(operation)),
-        ("state", state(claim).to_owned()),
+        ("state", state_and_ending(claim)),
         ("attempt", attempt.to_string()),
         ("fencing token", fencing_token.to_string()),
         ("holder", text(holder)),
