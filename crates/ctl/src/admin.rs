@@ -1,5 +1,6 @@
 //! Subcommands that check and repair a deployment.
 
+mod change;
 pub(super) mod claims;
 pub(super) mod console;
 pub(super) mod data_loss;

@@ -6,10 +6,13 @@
 mod action;
 mod claim;
 mod claims;
+mod command;
+mod completion;
 mod confirm;
 mod context;
 mod http;
 mod locks;
+mod losses;
 mod overview;
 mod scan;
 mod step_form;

@@ -7,6 +7,7 @@ use claimlock_client::proto::{AcknowledgeDataLossRequest, DataLoss};
 use claimlock_client::{Client, Failure, json};
 use clap::{Args, Subcommand};
 
+use super::change;
 use crate::connection::ConnectionArgs;
 use crate::terminal::output::{Format, TableOutput};
 use crate::terminal::{humanize, output};
@@ -95,13 +96,17 @@ impl DataLossCommand {
 }
 
 async fn acknowledge(client: &Client, id: &str, reason: String) -> Result<(), Error> {
-    let request = AcknowledgeDataLossRequest {
+    let request = &AcknowledgeDataLossRequest {
         id: Some(id.to_owned()),
         reason: Some(reason),
         ..Default::default()
     };
-    let response = client.acknowledge_data_loss(request).await;
-    if !response.map_err(explain)?.acknowledged() {
+    let call = |client: Client| async move {
+        let response = client.acknowledge_data_loss(request.clone()).await;
+        response.map_err(explain)
+    };
+    // A retry is acknowledged too.
+    if !change::send(client, call, |_| None).await?.acknowledged() {
         return Err(Error::Outcome {
             code: exit::NO_RECORD,
             text: format!("no data loss has the ID {id}; run claimlock data-loss ls"),

@@ -6,4 +6,5 @@ pub(super) mod database;
 pub(crate) mod describe;
 pub(super) mod ids;
 pub(super) mod lookup;
+pub(super) mod response;
 pub(super) mod search;

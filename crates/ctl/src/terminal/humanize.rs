@@ -22,11 +22,11 @@ pub fn shell_word(text: &str) -> String {
     quoted.into_owned()
 }
 
-static CONNECTION_FLAGS: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+static CONNECTION_FLAGS: std::sync::OnceLock<Vec<(&str, String)>> = std::sync::OnceLock::new();
 
 /// Adds this process's connection flags to every [`command`], which could otherwise change a claim on another server.
 pub(crate) fn repeat_in_commands<'a>(flags: impl Iterator<Item = (&'static str, &'a str)>) {
-    CONNECTION_FLAGS.get_or_init(|| flags.map(flag).collect());
+    CONNECTION_FLAGS.get_or_init(|| flags.map(|it| (it.0, flag(it))).collect());
 }
 
 fn flag((name, value): (&str, &str)) -> String {
@@ -35,12 +35,11 @@ fn flag((name, value): (&str, &str)) -> String {
 
 /// Builds a command for the user to paste. Put it last in a message, so that no text runs into it.
 pub(crate) fn command(subcommand: &str, name: Option<&str>, flags: &[(&str, &str)]) -> String {
-    let connection = CONNECTION_FLAGS.get().cloned();
-    let flags = String::from_iter(
-        connection
-            .into_iter()
-            .chain(flags.iter().copied().map(flag)),
-    );
+    let connection = CONNECTION_FLAGS.get().into_iter().flatten();
+    // A flag cannot be given twice.
+    let connection = connection.filter(|(name, _)| flags.iter().all(|own| own.0 != *name));
+    let connection = connection.map(|(_, flag)| flag.clone());
+    let flags = String::from_iter(connection.chain(flags.iter().copied().map(flag)));
     match name {
         None => format!("claimlock {subcommand}{flags}"),
         Some(name) if name.starts_with('-') => {

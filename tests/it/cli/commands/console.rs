@@ -13,6 +13,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 const HOSTILE: &str = r#"-<img src=x> "&amp; \'$(touch hit)'"#;
 
+const EMPTY_ITEM: &str = r#"{"tenant":"","scope":"","name":"","version":""}"#;
+
 struct Console {
     sh: Shell,
     url: String,
@@ -137,24 +139,24 @@ async fn resolves_only_what_was_displayed(f: &mut Fixture) {
     let mut items = c.items("claims").await;
     items.sort();
     for (fields, problem) in [
-        ("action=Forget&reason=+", "Enter a reason"),
-        ("action=Complete&reason=r&status=99", "Enter a status"),
+        ("action=Forget&reason=+", "enter a reason"),
+        ("action=Complete&reason=r&status=99", "enter a status"),
         (
             "action=Complete&reason=r&status=200&body=b",
             "only a status",
         ),
-        ("action=Extend&reason=r&time=soon", "Enter a time"),
+        ("action=Extend&reason=r&time=soon", "enter a time"),
         ("action=Extend&reason=r&time=999d", "Nothing was changed"),
         ("action=Extend&reason=r&time=30d", "Applied to 3 of 3"),
     ] {
         assert_contains(&c.post("apply", fields, &items).await, &[problem]);
     }
     let forget = "action=Forget&reason=outage+7";
-    for count in [0, 101] {
+    for count in [0, 1001] {
         let page = c
-            .post("apply", forget, &vec![items[0].clone(); count])
+            .post("apply", forget, &vec![EMPTY_ITEM.to_owned(); count])
             .await;
-        assert_contains(&page, &["select 1 to 100"]);
+        assert_contains(&page, &["select 1 to 1000"]);
     }
     assert_contains(&c.post("confirm", forget, &items).await, &["Confirm"]);
     f.call(complete("late", "a", b"private")).await;
@@ -280,6 +282,13 @@ async fn releases_only_the_displayed_holder(f: &mut Fixture) {
     assert_contains(&page, &["Applied to 1 of 4", "no longer has the lock"]);
     assert_eq!(f.get_lock("stuck").await, None);
     assert_contains(&c.all("locks").await, &["holder b", "No holder", "refresh"]);
+
+    let delayed = c.items("lock?name=expired").await;
+    let page = c
+        .post("apply", "action=Force-release&reason=r", &delayed)
+        .await;
+    assert_contains(&page, &["Applied to 1 of 1", "Cleared"]);
+    assert_eq!(f.get_lock("expired").await, None);
 }
 
 #[tokio::test]
@@ -325,7 +334,7 @@ async fn hostile_requests_and_names() {
     }
     let (list, confirm) = (
         c.get("claims").await,
-        c.post("confirm", "action=Forget", &items).await,
+        c.post("confirm", "action=Forget&reason=r", &items).await,
     );
     let one = format!("claim?{}", between(&list, "./claim?", '"')[0]);
     for page in [&list, &confirm, &c.get(&one).await, &c.get("").await] {

@@ -6,10 +6,11 @@ use std::pin::pin;
 
 use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
 use claimlock_client::proto::{ClaimInfo, ClaimState, ResolveInspectedClaimRequest};
-use claimlock_client::{Client, Failure, FailureKind};
+use claimlock_client::{Client, FailureKind};
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 
+use super::super::change::{self, ChangeError};
 use super::super::records::claim::{Claim, state};
 use crate::Error;
 use crate::terminal::humanize::text;
@@ -25,10 +26,10 @@ const MAX_CONSECUTIVE_FAILURES: u32 = 16;
 const PROGRESS_INTERVAL: usize = 1000;
 
 /// A resolution of one inspected claim.
-pub(super) struct Change {
-    pub(super) claim: Claim,
-    pub(super) resolution: Resolution,
-    pub(super) reason: String,
+pub(crate) struct Change {
+    pub(crate) claim: Claim,
+    pub(crate) resolution: Resolution,
+    pub(crate) reason: String,
 }
 
 /// What happened to one claim.
@@ -42,8 +43,11 @@ pub(super) enum Outcome {
 
 impl Change {
     /// Returns whether the change was applied, and the claim afterwards.
-    pub(super) async fn send(&self, client: &Client) -> Result<(bool, Option<ClaimInfo>), Failure> {
-        let request = ResolveInspectedClaimRequest {
+    pub(crate) async fn send(
+        &self,
+        client: &Client,
+    ) -> Result<(bool, Option<ClaimInfo>), ChangeError> {
+        let request = &ResolveInspectedClaimRequest {
             tenant: self.claim.info.tenant.clone(),
             scope: self.claim.info.scope.clone(),
             key: self.claim.info.key.clone(),
@@ -51,11 +55,20 @@ impl Change {
             reason: self.reason.clone(),
             resolution: Some(self.resolution.clone()),
         };
-        let result = client.resolve_inspected_claim(request).await;
+        let result = change::send(
+            client,
+            |client| async move { client.resolve_inspected_claim(request.clone()).await },
+            |response| (!response.resolved).then(|| describe_change(response.claim.as_ref())),
+        )
+        .await;
         result.map(|response| (response.resolved, response.claim))
     }
 
-    pub(super) async fn apply(&self, client: &Client, dry_run: bool) -> Result<Outcome, Failure> {
+    pub(super) async fn apply(
+        &self,
+        client: &Client,
+        dry_run: bool,
+    ) -> Result<Outcome, ChangeError> {
         let (applies, now) = if dry_run {
             let now = Claim::inspect(client, &self.claim.info, false).await?;
             let is_same = |now: &Claim| match self.resolution {
@@ -81,7 +94,7 @@ impl Change {
 }
 
 /// Explains that a claim no longer matches what was inspected.
-pub(super) fn describe_change(now: Option<&ClaimInfo>) -> String {
+pub(crate) fn describe_change(now: Option<&ClaimInfo>) -> String {
     match now {
         Some(now) if now.state() == ClaimState::Uncertain => format!(
             "it has changed, or was read before a data loss, and is now uncertain with fencing token {}",
@@ -92,18 +105,18 @@ pub(super) fn describe_change(now: Option<&ClaimInfo>) -> String {
             state(now),
             now.fencing_token
         ),
-        None => "key not found; it was forgotten or has expired".to_owned(),
+        None => "the key was not found; it was forgotten or lost, or has expired".to_owned(),
     }
 }
 
 /// Processes up to `jobs` claims at a time, and prints each result and a summary. Returns how many
-/// changes were applied. If the server failed a request, returns that error at the end.
+/// changes were applied. After a failure or an unknown result, returns that error at the end.
 pub(super) async fn process<T>(
     items: &[T],
     claim: fn(&T) -> &ClaimInfo,
     jobs: usize,
     format: Format,
-    handle: impl AsyncFn(&T) -> Result<Outcome, Failure>,
+    handle: impl AsyncFn(&T) -> Result<Outcome, ChangeError>,
 ) -> Result<usize, Error> {
     let failures_in_a_row = Cell::new(0);
     let results = stream::iter(items)
@@ -124,12 +137,19 @@ pub(super) async fn process<T>(
             }
             Ok(Outcome::Changed(why)) => ("changed", why),
             Ok(Outcome::Skipped(why)) => ("skipped", why),
-            Err(failure) if failure.kind == FailureKind::Invalid => {
+            Err(ChangeError::Failed(failure)) if failure.kind == FailureKind::Invalid => {
                 ("invalid", failure.to_string())
             }
             Err(failure) => {
-                failures_in_a_row.set(failures + 1);
-                ("failed", error.insert(failure).to_string())
+                if !matches!(failure, ChangeError::ChangedBeforeRetry(_)) {
+                    failures_in_a_row.set(failures + 1);
+                }
+                let name = if failure.is_unknown() {
+                    "unknown"
+                } else {
+                    "failed"
+                };
+                (name, error.insert(failure).to_string())
             }
         };
         let ClaimInfo {

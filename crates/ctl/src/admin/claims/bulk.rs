@@ -11,6 +11,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::super::records::claim::{Claim, is_unresolved, state};
+use super::super::records::response;
 use super::batch::{self, Change};
 use crate::Error;
 use crate::terminal::confirm::{Confirm, not_applied};
@@ -113,11 +114,12 @@ fn parse(entry: &RawValue, resolution: &Resolution, reason: &str) -> Result<Chan
             if response.status == 0 {
                 response.status = shared.status;
             }
+            response::check(&response).map_err(|why| format!("key {key:?}: {why}"))?;
             Resolution::Complete(response)
         }
-        (Resolution::Complete(shared), None) if shared.status == 0 => {
+        (Resolution::Complete(shared), None) if shared.status == 0 && shared.body.is_empty() => {
             return Err(format!(
-                "key {key:?} has no \"response\"; add one, or pass --status"
+                "key {key:?} has no \"response\"; add one, or pass --status or --value null"
             ));
         }
         (_, Some(_)) => {

@@ -3,7 +3,6 @@
 use claimlock_client::internal::ids::{downstream_key, reference};
 use claimlock_client::proto::ClaimInfo;
 use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
 use serde_json::{Value, json};
 
 use super::super::records::claim::Claim;
@@ -26,11 +25,19 @@ pub(crate) fn derive(claim: &ClaimInfo, call: &str) -> [String; 3] {
     ]
 }
 
+/// A pasted name often has a space around it, which would give IDs that no provider knows.
+pub(crate) fn call_name(typed: &str) -> Result<String, &'static str> {
+    match typed.trim() {
+        "" => Err("a call's name cannot be empty"),
+        name => Ok(name.to_owned()),
+    }
+}
+
 #[derive(Args)]
 pub(super) struct CallArg {
     /// Derive the IDs sent to a provider; NAME is what your code passes to reference, call_once or
     /// downstream_key
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", value_parser = call_name)]
     pub(super) call: Option<String>,
 }
 

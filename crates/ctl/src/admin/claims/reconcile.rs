@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use claimlock_client::Client;
 use claimlock_client::proto::Forget;
 use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::{Client, Failure};
 use clap::Args;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -18,9 +18,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::super::records::advice;
+use super::super::change::ChangeError;
 use super::super::records::claim::Claim;
 use super::super::records::database::DatabaseArgs;
+use super::super::records::{advice, response};
 use super::batch::{self, Change, Outcome, describe_change};
 use super::filter::{Selection, age_of, note_near_misses};
 use super::ids::CallArg;
@@ -154,7 +155,7 @@ impl Reconcile {
         }
     }
 
-    async fn reconcile(&self, client: &Client, listed: &Claim) -> Result<Outcome, Failure> {
+    async fn reconcile(&self, client: &Client, listed: &Claim) -> Result<Outcome, ChangeError> {
         if age_of(listed) < self.min_age {
             let why = format!("younger than --min-age {}", short(self.min_age));
             return Ok(Outcome::Skipped(why));
@@ -227,8 +228,9 @@ impl Reconcile {
         let response = verdict.response.as_deref();
         let resolution = match (verdict.resolution.as_str(), response) {
             ("complete", Some(response)) => {
-                let response = json_bytes::stored_response(response);
-                Resolution::Complete(response.map_err(|error| invalid(&error))?)
+                let stored = json_bytes::stored_response(response).map_err(|why| invalid(&why))?;
+                response::check(&stored).map_err(|why| invalid(&why))?;
+                Resolution::Complete(stored)
             }
             ("complete", None) => {
                 return Err(invalid(

@@ -17,7 +17,6 @@ use crate::Error;
 use crate::terminal::humanize::{age, command, duration, text};
 use claimlock_common::application::{Found, History, State};
 
-const ABSENT: &str = "The claim has expired, or was forgotten or lost.";
 /// In a second.
 const MICROS: i64 = 1_000_000;
 
@@ -32,14 +31,22 @@ pub(super) async fn page(context: &Context<'_>) -> Result<Markup, Failure> {
     let history = async { Ok(context.database()?.history(identity).await?) }.await;
     let body = match (&claim, history.as_ref().ok().and_then(Option::as_deref)) {
         (Some(claim), history) => details(context, claim, history),
-        (None, Some(history)) => only_steps(context, ABSENT, history),
+        (None, Some(history)) => only_steps(context, absent(context), history),
         (None, None) => {
             let search = link("claims", &[("state", "All"), ("key", &item.name)]);
-            html! { p.empty { "This key is unknown in this scope and tenant. It may have been forgotten or have expired. " a href=(search) { "Search every scope" } } }
+            html! { p.empty { "This key is unknown in this scope and tenant. " (absent(context)) " " a href=(search) { "Search every scope" } } }
         }
     };
     let body = html! { (view::or_unchecked(history.map(|_| html! {}))) (body) };
     Ok(view::layout(context, &text(&item.name), None, &body))
+}
+
+fn absent(context: &Context<'_>) -> &'static str {
+    match context.may_have_lost_claims() {
+        true => "The claim may have been lost, so its work may have been done.",
+        // A loss is no longer listed once it is acknowledged.
+        false => "The claim may have expired, or been forgotten or lost.",
+    }
 }
 
 async fn by_reference(context: &Context<'_>) -> Result<Markup, Error> {
@@ -51,7 +58,7 @@ async fn by_reference(context: &Context<'_>) -> Result<Markup, Error> {
     };
     let body = match context.finder().find(&entry).await {
         Ok(Some(claim)) => details(context, &claim, Some(&history)),
-        Ok(None) => only_steps(context, ABSENT, &history),
+        Ok(None) => only_steps(context, absent(context), &history),
         Err(why) => only_steps(context, &format!("Cannot read the claim: {why}."), &history),
     };
     Ok(view::layout(context, &text(&entry.key), None, &body))
@@ -92,7 +99,8 @@ fn details(context: &Context<'_>, claim: &Claim, history: Option<&History>) -> M
         p { (view::badge(info)) " " @match info.state() {
             ClaimState::Uncertain => "The holder stopped without a result, so retries are blocked. Check in the downstream system whether the work was done.",
             ClaimState::LeaseOver => "The holder stopped without a result. The next retry takes over and runs the work.",
-            ClaimState::InFlight => "The lease is valid. Only the holder can complete or abandon this claim.",
+            ClaimState::InFlight if info.ended_by_operator() => "An operator ended this claim. Its holder cannot renew the lease, but can still complete it.",
+            ClaimState::InFlight => "The lease is valid. The holder can complete or abandon this claim.",
             ClaimState::Completed => { "The work is done, and retries replay its result. To correct it, add an action and --reason to " code { (command("claims resolve", Some(&info.key), &[("tenant", &info.tenant), ("scope", &info.scope)])) } }
             _ => "The next retry runs the work.",
         } }
@@ -140,8 +148,8 @@ fn provider_ids(context: &Context<'_>, claim: &Claim) -> Markup {
             @for name in ["tenant", "scope", "name", "reference"] { input type="hidden" name=(name) value=(context.get(name)); }
             button { "Show IDs" }
         }
-        @if context.has("call") {
-            @for (label, id) in ids::LABELS.iter().zip(ids::derive(&claim.info, context.get("call"))) {
+        @if let Ok(call) = ids::call_name(context.get("call")) {
+            @for (label, id) in ids::LABELS.iter().zip(ids::derive(&claim.info, &call)) {
                 p { span.muted { (label) } br; (id) }
             }
         }
@@ -173,7 +181,7 @@ fn timeline(claim: Option<&Claim>, history: Option<&History>) -> Markup {
         ol.timeline {
             @for (_, item) in past { li { (item) } }
             @if let Some(Claim { info, .. }) = claim {
-                @if info.state() == ClaimState::InFlight { li.future { "Lease ends in " (duration(info.lease_left)) small { "unless it is renewed" } } }
+                @if info.state() == ClaimState::InFlight { li.future { "Lease ends in " (duration(info.lease_left)) @if !info.ended_by_operator() { small { "unless it is renewed" } } } }
                 li.future { "Expires in " (duration(info.retention_left)) small { "A retry then runs the work as a new request" @if history.is_some() { ", but replays these steps" } } }
             }
         }

@@ -94,11 +94,17 @@ pub(super) async fn page(context: &Context<'_>) -> Result<Markup, Failure> {
     })
     .await?;
     let actions = |claim: &Claim| Action::for_claim(context, claim);
+    // A selection takes one action, so it cannot mix running claims with others.
+    let offered = page.items.iter().map(actions).find(|all| !all.is_empty());
+    let typed = context.get("key").trim();
     let rows = html! {
         @for claim in &page.items {
             @let (info, item) = (&claim.info, Item::claim(claim));
             tr {
-                td { .cell { @if !actions(claim).is_empty() { (view::checkbox(&item)) } (view::name("claim", &item)) } }
+                td {
+                    .cell { @if Some(actions(claim)) == offered { (view::checkbox(&item)) } (view::name("claim", &item)) }
+                    @if !typed.is_empty() && info.key.contains("sha256:") && !typed.contains(&info.key) { (view::hash_of(typed)) }
+                }
                 td { (view::badge(info)) }
                 td { (text(&info.operation)) }
                 td { (text(&info.holder)) }
@@ -128,7 +134,8 @@ pub(super) async fn page(context: &Context<'_>) -> Result<Markup, Failure> {
         } @else if context.has("expiring") {
             p.notice { "Only claims that expire within 3 days. " a href=(restart(tab)) { "Show all" } }
         }
-        @if let Some(first) = page.items.first() { (view::selection(context, actions(first), &table)) }
+        @if context.has("prefix") { p.notice { "A key that a client has hashed matches only in full, as Key or event ID." } }
+        @if !page.items.is_empty() { (view::selection(context, offered.unwrap_or_default(), &table)) }
         (view::pager(context, &page, if tab == "All" { "claims" } else { "claims in this state" }))
         @if page.items.is_empty() && tab != "All" { p { a href=(restart("All")) { "Search every state" } } }
     };

@@ -1,19 +1,25 @@
 //! The confirmation of an action, and its results.
 
+use std::sync::Arc;
+
 use claimlock_client::FailureKind;
 use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{Forget, Header, StoredResponse};
+use claimlock_client::proto::{Forget, LockInfo};
 use futures_util::future::join_all;
 use maud::{Markup, html};
 
+use super::super::change::ChangeError;
 use super::super::records::advice;
-use super::action::{Action, Item, LATE_HOLDER, NotApplied};
+use super::action::{Action, Item, LATE_HOLDER};
 use super::context::Context;
-use super::view;
-use crate::terminal::humanize::{command, text};
+use super::{command, completion, view};
+use crate::terminal::humanize::text;
 use claimlock_common::settings::any_duration;
 
-const MAX_ITEMS: usize = 100;
+/// The most that a page shows: the holders of one shared lock.
+const MAX_ITEMS: usize = 1000;
+
+type ItemResult = Result<String, ChangeError>;
 
 struct Form<'a> {
     context: &'a Context<'a>,
@@ -39,7 +45,9 @@ pub(super) async fn page(context: &Context<'_>) -> Markup {
     };
     let body = match (context.page, form.resolution()) {
         ("apply", Ok(resolution)) => form.apply(resolution.as_ref()).await,
-        ("apply", Err(problem)) => form.ask(Some(problem)).await,
+        (_, Err(problem)) if context.all("reason").next().is_some() => {
+            form.ask(Some(&problem)).await
+        }
         _ => form.ask(None).await,
     };
     view::layout(context, &form.title(), None, &body)
@@ -63,57 +71,65 @@ impl Form<'_> {
         }
     }
 
-    /// Validates the form. A release has no resolution.
-    fn resolution(&self) -> Result<Option<Resolution>, &'static str> {
-        let field = |name| self.context.get(name);
-        if field("reason").trim().is_empty() {
-            return Err("Enter a reason for the audit log.");
+    /// Validates the form. Ending a claim and releasing a lock have no resolution.
+    fn resolution(&self) -> Result<Option<Resolution>, String> {
+        let field = |name| self.context.get(name).trim();
+        if field("reason").is_empty() {
+            return Err("enter a reason for the audit log".into());
         }
         Ok(Some(match self.action {
-            Action::Release => return Ok(None),
+            Action::End | Action::Release => return Ok(None),
             Action::Forget => Resolution::Forget(Forget {}),
             Action::Extend => {
-                let time = any_duration(field("time")).map_err(|_| "Enter a time such as 7d.")?;
+                let time = any_duration(field("time")).map_err(|_| "enter a time such as 7d")?;
                 Resolution::Extend(claimlock_client::wire(time))
             }
-            Action::Complete if self.items.len() > 1 && self.context.has("body") => {
-                return Err(
-                    "A selection takes only a status, or one user's response would be replayed to others.",
-                );
-            }
             Action::Complete => {
-                let status = field("status").parse().ok();
-                let status = status.filter(|status| matches!(status, 200..600));
-                let header = |value: &str| Header {
-                    name: "content-type".into(),
-                    value: value.to_owned().into(),
-                };
-                Resolution::Complete(StoredResponse {
-                    status: status.ok_or("Enter a status from 200 to 599.")?,
-                    headers: Vec::from_iter(self.content_type().map(header)),
-                    // Browsers send every line break as CRLF.
-                    body: field("body").replace("\r\n", "\n").into(),
-                })
+                Resolution::Complete(completion::parse(self.context, self.items.len())?)
             }
         }))
     }
 
-    fn content_type(&self) -> Option<&str> {
-        Some(self.context.get("type")).filter(|name| !name.is_empty() && self.context.has("body"))
+    /// Each item's lock, which is read once for all its holders.
+    async fn locks(&self) -> Vec<Result<Arc<LockInfo>, ChangeError>> {
+        let mut reads = Vec::new();
+        for group in self
+            .items
+            .chunk_by(|a, b| (&a.tenant, &a.name) == (&b.tenant, &b.name))
+        {
+            reads.push(async move {
+                let lock = group[0].read_lock(&self.context.console.client).await;
+                let lock = lock.map(|lock| Arc::new(lock.unwrap_or_default()));
+                vec![lock.map_err(ChangeError::from); group.len()]
+            });
+        }
+        join_all(reads).await.concat()
     }
 
     async fn ask(&self, problem: Option<&str>) -> Markup {
         let (context, action, client) = (self.context, self.action, &self.context.console.client);
-        let previews = join_all(self.items.iter().map(|item| item.preview(client, action))).await;
+        let previews: Vec<ItemResult> = match action {
+            Action::Release => {
+                let locks = self.locks().await.into_iter().zip(&self.items);
+                locks
+                    .map(|(lock, item)| Ok(item.grant(&*lock?)?.1))
+                    .collect()
+            }
+            _ => join_all(self.items.iter().map(|item| item.preview(client))).await,
+        };
         let mut warnings = Vec::new();
         if matches!(action, Action::Complete | Action::Forget) {
             let claims = Vec::from_iter(self.items.iter().map(Item::claim_name));
             let database = context.console.database.as_ref();
             warnings = advice::warnings(database, &claims, action == Action::Complete).await;
         }
+        let completion = match action {
+            Action::Complete => completion::fields(context, &self.items).await,
+            _ => html! {},
+        };
         let input = |name, label: &str| html! { label { (label) input name=(name) value=(context.get(name)) required autocomplete="off"; } };
         html! {
-            @if let Some(problem) = problem { p.notice.bad role="alert" { "Nothing was changed. " (problem) } }
+            @if let Some(problem) = problem { p.notice.bad role="alert" { "Nothing was changed: " (text(problem)) "." } }
             p.notice.warn[action.is_dangerous()] { (action.effect()) }
             @for warning in warnings { p.notice.warn { "Warning: " (text(&warning)) "." } }
             (self.outcomes(&previews, "Ready"))
@@ -126,16 +142,10 @@ impl Form<'_> {
                     @for (item, preview) in self.items.iter().zip(&previews) {
                         @if preview.is_ok() { input type="hidden" name="item" value=(item.encode()); }
                     }
-                    @if action == Action::Complete {
-                        (input("status", "HTTP status to replay, such as 201; use 200 for other work"))
-                        @if self.items.len() == 1 {
-                            label { "Response body (optional)" textarea name="body" rows="4" { (context.get("body")) } }
-                            label { "Content type of the body" input name="type" value=(context.all("type").next().unwrap_or("application/json")); }
-                        }
-                    }
+                    (completion)
                     @if action == Action::Extend { (input("time", "Keep for at least this long from now, such as 7d")) }
                     (input("reason", "Reason, for the audit log"))
-                    .bar { button.primary.danger[action.is_dangerous()] { "Confirm: " (action.name()) } a href=(context.back()) { "Cancel" } }
+                    .bar { button.primary.danger[action.is_dangerous()] { "Confirm: " (action.name()) } button formaction="confirm" { "Show the CLI command" } a href=(context.back()) { "Cancel" } }
                 }
                 (self.commands(&previews))
             }
@@ -144,32 +154,36 @@ impl Form<'_> {
 
     async fn apply(&self, resolution: Option<&Resolution>) -> Markup {
         let (client, reason) = (&self.context.console.client, self.context.get("reason"));
-        let results = self.items.iter().map(|item| async move {
-            match resolution {
-                Some(resolution) => item.resolve(client, resolution.clone(), reason).await,
-                None => item.release(client, reason).await,
+        let results = match (self.action, resolution) {
+            (Action::Release, _) => {
+                let mut releases = Vec::new();
+                for (lock, item) in self.locks().await.into_iter().zip(&self.items) {
+                    releases.push(async move { item.release(client, &*lock?, reason).await });
+                }
+                join_all(releases).await
             }
-        });
-        let results = join_all(results).await;
-        let (applied, all) = (results.iter().flatten().count(), results.len());
-        if let (0, Err(NotApplied::WriteFailed(first))) = (applied, &results[0])
-            && results.iter().all(
-                |r| matches!(r, Err(NotApplied::WriteFailed(f)) if f.kind == FailureKind::Invalid),
-            )
-        {
-            return self.ask(Some(&first.message)).await;
+            (_, Some(resolution)) => {
+                let items = self.items.iter();
+                join_all(items.map(|item| item.resolve(client, resolution.clone(), reason))).await
+            }
+            (_, None) => join_all(self.items.iter().map(|item| item.end(client, reason))).await,
+        };
+        let errors = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
+        let (applied, all) = (results.len() - errors.len(), results.len());
+        let is_invalid = |e: &&ChangeError| matches!(e, ChangeError::Failed(f) if f.kind == FailureKind::Invalid);
+        if applied == 0 && errors.iter().all(is_invalid) {
+            return self.ask(Some(&errors[0].to_string())).await;
         }
+        let unknown = errors.iter().filter(|error| error.is_unknown()).count();
         html! {
-            p.notice.good[applied == all].warn[applied < all] role="status" {
-                strong { "Applied to " (applied) " of " (all) ". " } a href=(self.context.back()) { "Return to where you were" }
-            }
+            (view::summary(self.context, applied, unknown, all))
             (self.outcomes(&results, "Applied"))
             @if applied > 0 { (self.commands(&results)) }
         }
     }
 
     /// Lists the exceptions first.
-    fn outcomes(&self, results: &[Result<String, NotApplied>], success: &str) -> Markup {
+    fn outcomes(&self, results: &[ItemResult], success: &str) -> Markup {
         let mut sorted = Vec::from_iter(self.items.iter().zip(results));
         sorted
             .sort_by_key(|(_, result)| result.as_ref().is_ok_and(|d| !d.starts_with(LATE_HOLDER)));
@@ -178,9 +192,8 @@ impl Form<'_> {
                 @let (class, label, detail) = match result {
                     Ok(detail) if detail.starts_with(LATE_HOLDER) => ("bad", "Check first", detail.clone()),
                     Ok(detail) => ("good", success, detail.clone()),
-                    Err(NotApplied::Changed(why)) => ("warn", "Skipped", why.clone()),
-                    Err(NotApplied::WriteFailed(f)) if !f.nothing_happened() => ("bad", "Unknown", format!("It may have been applied; open it to check. {f}")),
-                    Err(NotApplied::WriteFailed(f) | NotApplied::ReadFailed(f)) => ("bad", "Failed", f.to_string()),
+                    Err(ChangeError::Changed(why)) => ("warn", "Skipped", why.clone()),
+                    Err(error) => ("bad", if error.is_unknown() { "Unknown" } else { "Failed" }, error.to_string()),
                 };
                 tr { td { (view::name(self.noun(), item)) } td { span class={ "badge " (class) } { (label) } " " (text(&detail)) } }
             }
@@ -188,43 +201,18 @@ impl Form<'_> {
         html! { .card { (view::table(&["Name", "Status"], &rows)) } }
     }
 
-    fn commands(&self, results: &[Result<String, NotApplied>]) -> Markup {
+    /// Empty until the form is complete, so that no command lacks what the operator types.
+    fn commands(&self, results: &[ItemResult]) -> Markup {
         html! {
-            details.card open[self.items.len() == 1] {
-                summary { "Equivalent CLI command" }
-                @for (item, result) in self.items.iter().zip(results) { @if result.is_ok() { pre { (self.command(item)) } } }
-                p.muted { "Add your credential and TLS flags, unless they come from the environment." }
+            @if let Ok(resolution) = self.resolution() {
+                details.card open[self.items.len() == 1 || self.context.page == "confirm"] {
+                    summary { "Equivalent CLI command" }
+                    @for (item, result) in self.items.iter().zip(results) {
+                        @if result.is_ok() { pre { (command::equivalent(self.context, self.action, resolution.as_ref(), item)) } }
+                    }
+                    p.muted { "Add your credential and TLS flags, unless they come from the environment." }
+                }
             }
         }
-    }
-
-    fn command(&self, item: &Item) -> String {
-        let field = |name, placeholder| match self.context.get(name) {
-            "" => placeholder,
-            value => value,
-        };
-        let (subcommand, mut flags) = match self.action {
-            Action::Complete => (
-                "claims resolve --complete",
-                vec![("status", field("status", "STATUS"))],
-            ),
-            Action::Forget => ("claims resolve --forget", vec![]),
-            Action::Extend => ("claims resolve", vec![("extend", field("time", "TIME"))]),
-            Action::Release => ("locks release", vec![]),
-        };
-        let header = self.content_type().map(|t| format!("content-type: {t}"));
-        flags.extend(self.context.has("body").then_some(("body", "FILE")));
-        flags.extend(header.as_deref().map(|header| ("header", header)));
-        flags.extend([
-            ("endpoint", &*self.context.console.endpoint),
-            ("tenant", &item.tenant),
-        ]);
-        match self.action {
-            Action::Release => flags.push(("fencing-token", &item.version)),
-            _ => flags.extend([("scope", &*item.scope), ("etag", &item.version)]),
-        }
-        flags.retain(|(flag, value)| *flag == "scope" || !value.is_empty());
-        flags.push(("reason", field("reason", "REASON")));
-        command(subcommand, Some(&item.name), &flags)
     }
 }

@@ -1,12 +1,19 @@
 //! What a page knows about its request.
 
-use claimlock_client::Client;
+use claimlock_client::proto::DataLoss;
+use claimlock_client::{Client, Failure};
 use url::form_urlencoded::Serializer;
 
 use super::super::records::database::DatabaseArgs;
 use super::super::steps::claims::Finder;
 use crate::Error;
 use claimlock_common::application::Database;
+use claimlock_domain::data_loss::spares_claims;
+
+/// The field with the ID of the submission that a page shows.
+pub(super) const SUBMISSION: &str = "id";
+/// The field with the ID of the submission whose page a form was on.
+pub(super) const PREVIOUS: &str = "previous";
 
 pub(super) struct Console {
     pub(super) client: Client,
@@ -26,6 +33,8 @@ pub(super) struct Context<'a> {
     pub(super) fields: Vec<(String, String)>,
     /// These decide which actions are offered. The server or the database authorizes each one.
     pub(super) roles: Vec<String>,
+    /// The unacknowledged ones.
+    pub(super) losses: Result<Vec<DataLoss>, Failure>,
 }
 
 impl Context<'_> {
@@ -45,6 +54,11 @@ impl Context<'_> {
 
     pub(super) fn has_role(&self, role: &str) -> bool {
         self.roles.iter().any(|own| own == role)
+    }
+
+    pub(super) fn may_have_lost_claims(&self) -> bool {
+        let spares = |loss: &DataLoss| spares_claims(loss.store());
+        !matches!(&self.losses, Ok(losses) if losses.iter().all(spares))
     }
 
     /// The tenant to list; empty for all.

@@ -13,12 +13,12 @@ use claimlock_client::proto::GetCredentialRequest;
 use claimlock_client::{Failure, FailureKind};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use http::{Method, StatusCode};
-use maud::{Markup, PreEscaped};
+use maud::{Markup, html};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 use super::super::data_loss;
-use super::context::{Console, Context};
+use super::context::{Console, Context, PREVIOUS, SUBMISSION};
 use super::{claim, claims, confirm, locks, overview, step_form, steps, view};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
@@ -38,7 +38,8 @@ const NOT_FOUND: Refusal = (
     StatusCode::NOT_FOUND,
     "Not found. Open the whole URL that claimlock console printed; it changes at every start.",
 );
-
+const UNKNOWN_PAGE: Refusal = (StatusCode::NOT_FOUND, "This page does not exist.");
+const TOO_LARGE: Refusal = (StatusCode::PAYLOAD_TOO_LARGE, "The form is too large.");
 const EXPIRED: Refusal = (
     StatusCode::GONE,
     "This page has expired. Select the items again.",
@@ -96,10 +97,7 @@ impl Site {
             return Err(NOT_FOUND);
         }
         match (&request.method, page) {
-            (
-                &Method::GET,
-                "" | "claims" | "claim" | "steps" | "locks" | "lock" | "style.css" | "form",
-            ) => Ok(page),
+            (&Method::GET, _) => Ok(page),
             (&Method::POST, "confirm" | "apply")
                 if header("origin") == Some(&format!("http://{host}")) =>
             {
@@ -117,27 +115,44 @@ impl Site {
         let (request, body) = request.into_parts();
         let page = self.admit(&request)?;
         let query = request.uri.query().unwrap_or_default();
-        Ok(match page {
+        let page = match page {
             "style.css" => {
-                ([("content-type", "text/css")], include_str!("style.css")).into_response()
+                let css = ([("content-type", "text/css")], include_str!("style.css"));
+                return Ok(css.into_response());
             }
-            "confirm" | "apply" => {
-                let form = axum::body::to_bytes(body, MAX_FORM_BYTES).await.ok();
-                let form = form.ok_or((StatusCode::PAYLOAD_TOO_LARGE, "The form is too large."))?;
-                Redirect::to(&format!("form?{}", self.submit(page, form))).into_response()
+            "confirm" | "apply" if request.method == Method::POST => {
+                let Ok(form) = axum::body::to_bytes(body, MAX_FORM_BYTES).await else {
+                    return Ok(self.error_page(TOO_LARGE).await.into_response());
+                };
+                let target = format!("form?{SUBMISSION}={}", self.submit(page, form));
+                return Ok(Redirect::to(&target).into_response());
             }
-            "form" => match self.submission(query).ok_or(EXPIRED)? {
-                Submission::Selection(form) => self.page("confirm", &form).await.into_response(),
-                Submission::Action(result) => result.await.into_response(),
+            "form" => match self.submission(query) {
+                Some(Submission::Selection(form)) => {
+                    let fields = [&form[..], query.as_bytes()].join(&b'&');
+                    self.page("confirm", &fields).await
+                }
+                Some(Submission::Action(result)) => result.await,
+                None => self.error_page(EXPIRED).await,
             },
-            _ => self.page(page, query.as_bytes()).await.into_response(),
-        })
+            "" | "claims" | "claim" | "steps" | "locks" | "lock" => {
+                self.page(page, query.as_bytes()).await
+            }
+            _ => self.error_page(UNKNOWN_PAGE).await,
+        };
+        Ok(page.into_response())
     }
 
     /// Returns the submission's ID.
     fn submit(self: &Arc<Self>, page: &str, form: Bytes) -> String {
         let id = page.to_owned() + &BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest(&form));
         let mut submissions = self.submissions.lock().expect("mutex poisoned");
+        // The browser keeps no copy of a page, so Back needs this to show what was typed.
+        let previous = field(&form, PREVIOUS).filter(|_| page == "confirm");
+        let is_previous = |known: &&mut (String, _)| previous.as_ref() == Some(&known.0);
+        if let Some((_, Submission::Selection(old))) = submissions.iter_mut().find(is_previous) {
+            *old = [&form[..], b"edit=1"].join(&b'&').into();
+        }
         if submissions.iter().all(|known| known.0 != id) {
             let submission = if page == "apply" {
                 let site = self.clone();
@@ -154,33 +169,61 @@ impl Site {
         id
     }
 
-    fn submission(&self, id: &str) -> Option<Submission> {
+    fn submission(&self, query: &str) -> Option<Submission> {
+        let id = field(query.as_bytes(), SUBMISSION)?;
         let submissions = self.submissions.lock().expect("mutex poisoned");
         Some(submissions.iter().find(|known| known.0 == id)?.1.clone())
     }
 
-    async fn page(&self, page: &str, encoded: &[u8]) -> Page {
-        let mut context = Context {
+    /// Read for every page, because a credential can be rotated or revoked. Also returns why the
+    /// roles are unknown.
+    async fn context<'a>(
+        &'a self,
+        page: &'a str,
+        encoded: &[u8],
+    ) -> (Context<'a>, Option<Failure>) {
+        let client = self.console.client.with_call_timeout(CONNECT_TIMEOUT);
+        let credential = client.get_credential(GetCredentialRequest::default());
+        let (credential, losses) = tokio::join!(credential, data_loss::list(&client));
+        let failure = credential.as_ref().err().cloned();
+        let context = Context {
             console: &self.console,
             page,
             fields: url::form_urlencoded::parse(encoded).into_owned().collect(),
-            roles: Vec::new(),
+            roles: credential.unwrap_or_default().roles,
+            losses,
         };
-        let (status, html) = match Box::pin(render(&mut context)).await {
+        (context, failure)
+    }
+
+    async fn page(&self, page: &str, encoded: &[u8]) -> Page {
+        let (context, failure) = Box::pin(self.context(page, encoded)).await;
+        let result = match failure {
+            Some(failure) => Err(failure),
+            None => Box::pin(render(&context)).await,
+        };
+        let (status, html) = match result {
             Ok(html) => (StatusCode::OK, html),
             Err(failure) => (status(&failure), view::failure_page(&context, &failure)),
         };
         (status, Html(html.into_string()))
     }
+
+    async fn error_page(&self, (status, message): Refusal) -> Page {
+        let (context, _) = Box::pin(self.context("error", b"")).await;
+        let body = html! { p.notice.bad role="alert" { (message) } };
+        let html = view::layout(&context, "Cannot load this page", None, &body);
+        (status, Html(html.into_string()))
+    }
 }
 
-async fn render(context: &mut Context<'_>) -> Result<Markup, Failure> {
-    // Read for every page, because a credential can be rotated or revoked.
-    let client = context.console.client.with_call_timeout(CONNECT_TIMEOUT);
-    let credential = client.get_credential(GetCredentialRequest::default());
-    context.roles = credential.await?.roles;
-    let losses = data_loss::list(&client).await;
-    let page = match context.page {
+fn field(encoded: &[u8], name: &str) -> Option<String> {
+    let mut fields = url::form_urlencoded::parse(encoded);
+    Some(fields.find(|field| field.0 == name)?.1.into_owned())
+}
+
+async fn render(context: &Context<'_>) -> Result<Markup, Failure> {
+    match context.page {
         "claims" => claims::page(context).await,
         "claim" => claim::page(context).await,
         "locks" => locks::list(context).await,
@@ -188,11 +231,8 @@ async fn render(context: &mut Context<'_>) -> Result<Markup, Failure> {
         "steps" => Ok(steps::page(context).await),
         "confirm" | "apply" if context.has(step_form::ACTION) => Ok(step_form::page(context).await),
         "confirm" | "apply" => Ok(confirm::page(context).await),
-        _ => Ok(overview::page(context, losses.as_deref()).await),
-    };
-    // On every page, because any listing or lookup can lack what was lost.
-    let main = format!("<main>{}", overview::loss_notice(losses.as_deref()).0);
-    Ok(PreEscaped(page?.0.replacen("<main>", &main, 1)))
+        _ => Ok(overview::page(context).await),
+    }
 }
 
 fn status(failure: &Failure) -> StatusCode {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use claimlock_client::Failure;
 use claimlock_client::internal::resource_name;
-use claimlock_client::proto::{ListLockWaitersRequest, LockHolder, LockInfo};
+use claimlock_client::proto::{ListLockWaitersRequest, LockInfo};
 use maud::{Markup, html};
 
 use super::super::locks::mode;
@@ -20,13 +20,19 @@ pub(super) async fn list(context: &Context<'_>) -> Result<Markup, Failure> {
     let mut page = scan::collect(context.get("from"), (PAGE_SIZE.into(), TIME_LIMIT), read).await?;
     page.items
         .sort_by_key(|lock| (Reverse(lock.queue_length), lock.resource.clone()));
+    let typed = context.get("prefix");
     let body = html! {
         @if context.has("paused") {
             (view::search(context, &[("prefix", "Resource starts with"), ("tenant", "Tenant")], &["paused"]))
-        } @else if context.has("prefix") {
-            p.notice { "Only resources that start with " (text(&resource_name(context.get("prefix")))) }
         }
-        @if !page.items.is_empty() { (holders(context, &page.items)) }
+        @if !typed.is_empty() {
+            p.notice {
+                @if resource_name(typed) == typed { "Only resources that start with " code { (text(typed)) } } @else { "Only the resource " code { (text(typed)) } }
+                ". A name that is not ASCII, or is over 255 bytes, is hashed and matches only in full. "
+                a href=(context.link_with(&[("prefix", "utf8-sha256:"), ("from", "")])) { "List the hashed names" }
+            }
+        }
+        @if !page.items.is_empty() { (holders(context, &page.items, typed)) }
         @if page.items.iter().any(|lock| lock.holders.len() >= 10) { p.muted { "Open a shared lock to see more than 10 holders." } }
         (view::pager(context, &page, "locks"))
     };
@@ -47,12 +53,17 @@ pub(super) async fn one(context: &Context<'_>) -> Result<Markup, Failure> {
         }
     };
     let body = html! {
-        @if let Some(lock) = lock { (holders(context, &[lock])) } @else { p.empty { "This lock is free." } }
+        @if let Some(lock) = lock { (holders(context, &[lock], context.get("name"))) } @else { p.empty { "This lock is free." } }
         @if !queue.waiters.is_empty() {
             section.card { h2 { "Front of the queue" } (view::table(&["Position", "Waiter", "Mode", "Waiting for"], &rows)) }
         }
     };
-    Ok(live(context, &text(&item.name), REFRESH_SECONDS, &body))
+    Ok(live(
+        context,
+        &text(context.get("name")),
+        REFRESH_SECONDS,
+        &body,
+    ))
 }
 
 /// A reload would clear what the user has typed or selected, so those inputs need a paused page.
@@ -73,29 +84,45 @@ fn live(context: &Context<'_>, title: &str, interval: u64, body: &Markup) -> Mar
     view::layout(context, title, refresh, &body)
 }
 
-fn holders(context: &Context<'_>, locks: &[LockInfo]) -> Markup {
+/// `typed` is the name or prefix that the operator has entered.
+fn holders(context: &Context<'_>, locks: &[LockInfo], typed: &str) -> Markup {
     let selects = context.has_role("admin") && context.has("paused");
     let has_buttons = context.has_role("admin") && !selects;
+    let name = |item: &Item| {
+        html! {
+            td {
+                .cell { @if selects { (view::checkbox(item)) } (view::name("lock", item)) }
+                @if !item.name.starts_with(typed) { (view::hash_of(typed)) }
+            }
+        }
+    };
+    let button = |item: &Item| {
+        html! {
+            @if has_buttons { td { button.danger name="item" value=(item.encode()) { "Force-release…" } } }
+        }
+    };
     let rows = html! {
         @for lock in locks {
             @for holder in &lock.holders {
                 @let item = Item::lock(lock, holder);
                 tr {
-                    td { .cell { @if selects { (view::checkbox(&item)) } (view::name("lock", &item)) } }
+                    (name(&item))
                     td { (text(&holder.holder)) small { (mode(holder.mode())) ", token " (holder.fencing_token) }
                         @if let Some(id) = &holder.trace_id { small { "trace " (view::trace_id(context, id)) } }
                     }
                     td { (duration(holder.held_for)) }
                     td { (duration(holder.lease_left)) }
                     td { (lock.queue_length) }
-                    @if has_buttons { td { button.danger name="item" value=(item.encode()) { "Force-release…" } } }
+                    (button(&item))
                 }
             }
             @if lock.holders.is_empty() {
+                @let item = Item::vacant_lock(lock);
                 tr {
-                    td { (view::name("lock", &Item::lock(lock, &LockHolder::default()))) }
+                    (name(&item))
                     td.muted colspan="3" { "No holder. Free in " (duration(lock.free_in)) ", after its lock delay or minimum hold time." }
                     td { (lock.queue_length) }
+                    (button(&item))
                 }
             }
         }

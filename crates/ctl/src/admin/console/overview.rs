@@ -4,21 +4,19 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use claimlock_client::Failure;
-use claimlock_client::proto::{DataLoss, LockInfo};
+use claimlock_client::proto::LockInfo;
 use maud::{Markup, html};
 
-use super::super::data_loss::{ADVICE, describe};
 use super::super::records::claim::Claim;
 use super::super::records::search::route;
 use super::action::Item;
 use super::claims::{is_expiring, lease_end};
 use super::context::{Context, link};
 use super::scan::{self, TIME_LIMIT};
-use super::steps;
 use super::view::{self, utc};
+use super::{losses, steps};
 use crate::terminal::humanize::{duration, text};
 use crate::terminal::listing::Page;
-use claimlock_domain::data_loss::spares_claims;
 
 const ROWS: usize = 5;
 /// The operations that get a colour of their own.
@@ -27,25 +25,10 @@ const BARS: i64 = 60;
 /// The possible widths of a bar, in seconds.
 const STEPS: [i64; 9] = [1, 5, 15, 60, 300, 1800, 3600, 3 * 3600, 12 * 3600];
 
-pub(super) fn loss_notice(losses: Result<&[DataLoss], &Failure>) -> Markup {
-    html! {
-        @match losses {
-            Ok([]) => {},
-            Ok(losses) => .notice.bad role="alert" {
-                @for loss in losses { p { strong { "Data loss " } (describe(loss)) "." } }
-                p { "This page cannot show what was lost. To clear this notice, " (ADVICE) "." }
-            },
-            Err(failure) => p.notice.warn { "Cannot check for data loss: " (text(&failure.message)) },
-        }
-    }
-}
-
-pub(super) async fn page(context: &Context<'_>, losses: Result<&[DataLoss], &Failure>) -> Markup {
-    let if_none = match losses {
-        Ok(losses) if losses.iter().all(|loss| spares_claims(loss.store())) => {
-            "No claim is uncertain."
-        }
-        _ => "None is stored, but uncertain claims may have been lost.",
+pub(super) async fn page(context: &Context<'_>) -> Markup {
+    let if_none = match context.may_have_lost_claims() {
+        true => "None is stored, but uncertain claims may have been lost.",
+        false => "No claim is uncertain.",
     };
     let patience: u16 = context.get("patience").parse().unwrap_or(1);
     let limit = (usize::MAX, TIME_LIMIT * patience.into());
@@ -57,12 +40,16 @@ pub(super) async fn page(context: &Context<'_>, losses: Result<&[DataLoss], &Fai
     );
     let longer = context.link_with(&[("patience", &patience.max(1).saturating_mul(8).to_string())]);
     let health = health.ok();
-    let is_ready = health.as_ref().is_some_and(|health| health.serving);
+    let (tone, status) = match health.as_ref().is_some_and(|health| health.serving) {
+        false => ("bad", "Not ready"),
+        true if losses::stop_claims(context) => ("bad", "Data loss"),
+        true => ("good", "Ready"),
+    };
     let version = health.and_then(|health| health.version).unwrap_or_default();
     let body = html! {
         (step_notice)
         .tiles {
-            .card { "Server " (version) strong.good[is_ready].bad[!is_ready] { @if is_ready { "Ready" } @else { "Not ready" } } }
+            .card { "Server " (version) strong class=(tone) { (status) } }
             (step_tiles)
             a.card href="claims" { "Uncertain claims" (count(&claims, |_| true)) }
             a.card href="claims?expiring=1" { "Expiring within 3 days" (count(&claims, is_expiring)) }

@@ -4,11 +4,13 @@ use maud::{Markup, html};
 
 use super::super::records::describe::{seconds, status};
 use super::super::steps::operation::{self, Operation, Report, caution};
-use super::context::{Context, link};
+use super::context::{Context, SUBMISSION, link};
 use super::view;
 use crate::Error;
 use crate::terminal::humanize::text;
-use claimlock_common::application::{Action, Change, Database, Entry, History, Request, State};
+use claimlock_common::application::{
+    self, Action, Change, Database, Entry, Found, History, Request, State,
+};
 
 pub(super) const MAX_ITEMS: usize = 100;
 /// The field that names the action.
@@ -28,9 +30,19 @@ pub(super) fn actions(context: &Context<'_>, entry: &Entry, all: &History) -> &'
     }
 }
 
-/// Identifies the entry as it was displayed.
+/// In a list, a call also stands for its function, as it does for `steps end`.
+pub(super) fn listed_actions(context: &Context<'_>, found: &Found) -> Vec<Action> {
+    let entries = [Some(&found.entry), found.function()].into_iter().flatten();
+    let all = entries.flat_map(|entry| actions(context, entry, &found.history));
+    all.copied().collect()
+}
+
+/// Identifies the entry, and then its function, as they were displayed.
 pub(super) fn item(entry: &Entry, history: &History) -> String {
-    format!("{} {}", entry.reference, history.etag(entry))
+    let is_function = |other: &&Entry| entry.function.as_ref() == Some(&other.reference);
+    let entries = std::iter::once(entry).chain(history.entries.iter().find(is_function));
+    let versions = entries.map(|entry| format!("{} {}", entry.reference, history.etag(entry)));
+    Vec::from_iter(versions).join(" ")
 }
 
 fn label(action: Action) -> &'static str {
@@ -47,7 +59,8 @@ fn is_dangerous(action: Action) -> bool {
 }
 
 pub(super) fn buttons(actions: &[Action]) -> Markup {
-    html! { @for &action in actions { button.danger[is_dangerous(action)] name=(ACTION) value=(action.name()) { (label(action)) "…" } } }
+    let all = FOR_CALLS.into_iter().chain(FOR_FUNCTIONS);
+    html! { @for action in all.filter(|action| actions.contains(action)) { button.danger[is_dangerous(action)] name=(ACTION) value=(action.name()) { (label(action)) "…" } } }
 }
 
 struct Form<'a> {
@@ -77,14 +90,22 @@ impl<'a> Form<'a> {
         let mut actions = FOR_CALLS.into_iter().chain(FOR_FUNCTIONS);
         let action = actions.find(|action| action.name() == context.get(ACTION))?;
         let mut results = context.all("result").filter(|_| action.takes_result());
-        let mut changes = Vec::new();
+        let mut changes = Vec::<Change>::new();
         for item in context.all(if context.has("all") { "shown" } else { "item" }) {
-            let (reference, etag) = item.split_once(' ')?;
-            changes.push(Change {
-                reference: reference.to_owned(),
-                etag: etag.to_owned(),
-                result: results.next().unwrap_or_default().trim().to_owned(),
-            });
+            let (reference, etag) = match Vec::from_iter(item.split(' '))[..] {
+                [_, _, reference, etag] if FOR_FUNCTIONS.contains(&action) => (reference, etag),
+                [reference, etag, ..] => (reference, etag),
+                _ => return None,
+            };
+            let result = results.next().unwrap_or_default().trim().to_owned();
+            // Several calls can have one function.
+            if changes.iter().all(|change| change.reference != reference) {
+                changes.push(Change {
+                    reference: reference.to_owned(),
+                    etag: etag.to_owned(),
+                    result,
+                });
+            }
         }
         let is_valid = (1..=MAX_ITEMS).contains(&changes.len()) && context.has_role("resolve");
         is_valid.then_some(Self {
@@ -98,6 +119,7 @@ impl<'a> Form<'a> {
     async fn body(&self) -> Result<Markup, Error> {
         self.database.check().await?;
         match self.request() {
+            Ok(_) if self.context.has("edit") => self.ask(None).await,
             Ok(request) => Ok(self.run(request).await),
             Err(problem) => {
                 let was_submitted = self.context.all("reason").next().is_some();
@@ -140,7 +162,7 @@ impl<'a> Form<'a> {
                         },
                         None => td colspan="2" { (text(&change.reference)) " is no longer listed." },
                     }
-                    @if action.takes_result() { td { input.json name="result" value=(change.result) required autocomplete="off" aria-label={ "Result of " (change.reference) }; } }
+                    @if action.takes_result() { td { input.json placeholder="Result, as JSON" name="result" value=(change.result) required autocomplete="off" aria-label={ "Result of " (change.reference) }; } }
                 }
             }
         };
@@ -175,11 +197,12 @@ impl<'a> Form<'a> {
         let is_dry_run = context.page != "apply";
         let mut operation = Operation::new(self.database, context.finder(), request);
         operation.follows_list = self.changes.len() > 1;
-        let (mut reports, mut failure) = (Vec::new(), None);
+        let (mut reports, mut failure, mut unknown) = (Vec::new(), None, 0);
         for change in &self.changes {
             match operation.apply(change, is_dry_run).await {
                 Ok(report) => reports.push((change, report)),
                 Err(error) => {
+                    unknown = usize::from(matches!(error, application::Error::CommitFailed(_)));
                     failure = Some(format!("Stopped at {}: {error}.", change.reference));
                     break;
                 }
@@ -190,12 +213,13 @@ impl<'a> Form<'a> {
         let (count, all) = (ready.len(), self.changes.len());
         html! {
             @if let Some(failure) = failure { p.notice.bad role="alert" { (text(&failure)) } }
-            p.notice.good[count == all && !is_dry_run].warn[count < all] role="status" {
-                @if is_dry_run {
-                    strong { "Preview: applies to " (count) " of " (all) ". " } (caution(action))
-                } @else {
-                    strong { "Applied to " (count) " of " (all) ". " } a href=(context.back()) { "Return to where you were" }
+            @if is_dry_run {
+                p.notice.warn[count < all] role="status" {
+                    strong { "Preview: applies to " (count) " of " (all) ". " } (caution(action)) " "
+                    a href=(link("form", &[(SUBMISSION, context.get(SUBMISSION)), ("edit", "1")])) { "Edit" }
                 }
+            } @else {
+                (view::summary(context, count, unknown, all))
             }
             .card { (view::table(&["Reference", "Status"], &html! { @for (change, report) in &reports { (outcome(change, report)) } })) }
             @if is_dry_run && count > 0 {

@@ -120,8 +120,8 @@ async fn search(context: &Context<'_>, database: &Database) -> Result<Markup, Er
 }
 
 fn table(context: &Context<'_>, found: &[Found]) -> Markup {
-    let actions = |found: &Found| step_form::actions(context, &found.entry, &found.history);
-    let all_actions = found.iter().map(actions).max_by_key(|all| all.len());
+    let actions = |found: &Found| step_form::listed_actions(context, found);
+    let buttons = step_form::buttons(&Vec::from_iter(found.iter().flat_map(actions)));
     let rows = html! {
         @for found in found {
             @let entry = &found.entry;
@@ -139,7 +139,7 @@ fn table(context: &Context<'_>, found: &[Found]) -> Markup {
         }
     };
     let table = view::table(&["Key", "Name", "State", "Age", "Tries", "Detail"], &rows);
-    html! { @if let Some(actions) = all_actions { (view::selection_with(context, &step_form::buttons(actions), &table)) } }
+    html! { @if !found.is_empty() { (view::selection_with(context, &buttons, &table)) } }
 }
 
 fn trace_link(context: &Context<'_>, function: &Entry) -> Markup {

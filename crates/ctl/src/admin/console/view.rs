@@ -9,7 +9,8 @@ use maud::{DOCTYPE, Markup, html};
 
 use super::super::records::claim::state;
 use super::action::{Action, Item};
-use super::context::{Context, link};
+use super::context::{Context, PREVIOUS, SUBMISSION, link};
+use super::losses;
 use super::scan::PAGE_SIZE;
 use crate::Error;
 use crate::connection::hint;
@@ -48,7 +49,7 @@ pub(super) fn layout(
                     span { (context.console.endpoint) @if !context.tenant().is_empty() { " · tenant " (text(context.tenant())) } }
                     @if context.has_role("read") && !context.has_role("resolve") { span.badge { "Read-only" } }
                 }
-                main { h1 { (title) } (body) }
+                main { (losses::notice(context)) h1 { (title) } (body) }
             }
         }
     }
@@ -148,6 +149,21 @@ pub(super) fn origin(context: &Context<'_>) -> Markup {
     html! {
         input type="hidden" name="back" value=(context.back());
         input type="hidden" name="tenant" value=(context.tenant());
+        input type="hidden" name=(PREVIOUS) value=(context.get(SUBMISSION));
+    }
+}
+
+/// The headline of an action's results.
+pub(super) fn summary(context: &Context<'_>, applied: usize, unknown: usize, all: usize) -> Markup {
+    html! {
+        p.notice.good[applied == all].warn[applied < all] role="status" {
+            strong {
+                @if applied > 0 || unknown == 0 { "Applied to " (applied) " of " (all) ". " }
+                @if unknown > 0 { "The result is unknown for " (unknown) " of " (all) ". " }
+            }
+            @if unknown > 0 { "Check those before you repeat the action. " }
+            a href=(context.back()) { "Return to where you were" }
+        }
     }
 }
 
@@ -189,6 +205,11 @@ pub(super) fn name(page: &str, item: &Item) -> Markup {
     }
 }
 
+/// Goes beside a name that is stored as a hash.
+pub(super) fn hash_of(typed: &str) -> Markup {
+    html! { small { "the hash of " (text(typed)) } }
+}
+
 /// The claim of a step, whose tenant is not stored.
 pub(super) fn step_name(entry: &Entry) -> Markup {
     html! {
@@ -200,7 +221,7 @@ pub(super) fn step_name(entry: &Entry) -> Markup {
 }
 
 pub(super) fn badge(claim: &ClaimInfo) -> Markup {
-    html! { span class={ "badge " (state(claim)) } { (state(claim)) } }
+    html! { span class={ "badge " (state(claim)) } { (state(claim)) } @if claim.ended_by_operator() { " " span.badge.warn { "ended by operator" } } }
 }
 
 /// Formats seconds since the Unix epoch.
