@@ -32,6 +32,7 @@ use transports::{Caller, TRANSPORTS, Transport};
 const SHORT: Duration = ms(100);
 /// Expires in the pause too, but is long enough to execute a request on a busy machine.
 const MEDIUM: Duration = ms(700);
+const CALLS_IN_PAUSE: usize = 11;
 
 /// Cancels enough calls at once for the longest pause of this address's new connections.
 async fn throttle(grpc: SocketAddr, http: SocketAddr, ca: Option<&Path>) {
@@ -68,7 +69,7 @@ async fn call_during_pause(f: &Fixture, caller: &Caller, name: &str) {
     let [late, waiter, live, done, undone, kept] = &names(name);
     let expired = Code::DeadlineExceeded;
     let abandon = abandon(undone, "a", AbandonEffect::None);
-    let cases = [
+    let cases: [_; CALLS_IN_PAUSE] = [
         (long_lock(late, "a").into_call(), SHORT, expired),
         (long_claim(late, "a").into_call(), SHORT, expired),
         (waiting_lock(waiter, "a").into_call(), SHORT, expired),
@@ -113,7 +114,9 @@ async fn expired_requests_are_not_granted() {
             let name = format!("{transport:?}-tls-{}", ca.is_some());
             (Caller::new(transport, server.grpc, ca), name)
         });
-        for (_, name) in &callers {
+        for (caller, name) in &callers {
+            // On a busy machine, the TLS handshakes could outlast the pause.
+            caller.connect(CALLS_IN_PAUSE).await;
             for held in &names(name)[3..] {
                 hold_lock(&f, held).await;
                 hold_claim(&f, held).await;

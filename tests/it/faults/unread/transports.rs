@@ -6,6 +6,7 @@ use bytes::Bytes;
 use claimlock_client::internal::pem;
 use claimlock_client::proto::pipeline_request::Call;
 use claimlock_client::proto::{PipelineRequest, PipelineResponse, pipeline_response};
+use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -62,6 +63,18 @@ impl Caller {
             origin: format!("{scheme}://{server}"),
             client,
         }
+    }
+
+    /// Opens enough connections for this many concurrent calls. Health checks earn no credit, so
+    /// the connections are throttled like new ones.
+    pub async fn connect(&self, calls: usize) {
+        let check = async |_| {
+            let url = format!("{}/grpc.health.v1.Health/Check", self.origin);
+            let post = Request::post(url).header("content-type", "application/proto");
+            let response = self.client.request(post.body(Full::default()).unwrap());
+            response.await.unwrap().collect().await.unwrap();
+        };
+        join_all((0..calls).map(check)).await;
     }
 
     pub async fn call(&self, call: Call, timeout: Duration) -> Code {
