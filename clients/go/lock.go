@@ -163,7 +163,7 @@ func (c *Client) lock(ctx, parent context.Context, name string, options LockOpti
 		Lease:       optionalDuration(options.Lease),
 		MaxHolders:  options.MaxHolders,
 		HoldAtLeast: optionalDuration(options.HoldAtLeast),
-		MonitorWait: !options.Standby && !options.FixedLease,
+		MonitorWait: new(!options.Standby && !options.FixedLease),
 	}
 	request.LockDelay, request.DefaultLockDelay = options.delays()
 	if options.Shared {

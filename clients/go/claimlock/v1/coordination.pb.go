@@ -1771,7 +1771,7 @@ type AcquireLockRequest struct {
 	// Counts this wait in the metric of the longest wait, which alerts on a stuck holder. Leave it
 	// unset if a long wait is normal, as it is for a standby or a throttle. It is ignored if
 	// hold_at_least is set.
-	MonitorWait   bool `protobuf:"varint,12,opt,name=monitor_wait,json=monitorWait,proto3" json:"monitor_wait,omitempty"`
+	MonitorWait   *bool `protobuf:"varint,12,opt,name=monitor_wait,json=monitorWait,proto3,oneof" json:"monitor_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1884,8 +1884,8 @@ func (x *AcquireLockRequest) GetDefaultLockDelay() *durationpb.Duration {
 }
 
 func (x *AcquireLockRequest) GetMonitorWait() bool {
-	if x != nil {
-		return x.MonitorWait
+	if x != nil && x.MonitorWait != nil {
+		return *x.MonitorWait
 	}
 	return false
 }
@@ -4322,7 +4322,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\tabandoned\x18\x01 \x01(\v2\x17.claimlock.v1.AbandonedH\x00R\tabandoned\x12(\n" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
 	"\aoutcome\"\v\n" +
-	"\tAbandoned\"\x91\x04\n" +
+	"\tAbandoned\"\xa7\x04\n" +
 	"\x12AcquireLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x1d\n" +
@@ -4338,8 +4338,9 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"lock_delay\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\tlockDelay\x12G\n" +
-	"\x12default_lock_delay\x18\v \x01(\v2\x19.google.protobuf.DurationR\x10defaultLockDelay\x12!\n" +
-	"\fmonitor_wait\x18\f \x01(\bR\vmonitorWait\"\xb2\x01\n" +
+	"\x12default_lock_delay\x18\v \x01(\v2\x19.google.protobuf.DurationR\x10defaultLockDelay\x12&\n" +
+	"\fmonitor_wait\x18\f \x01(\bH\x00R\vmonitorWait\x88\x01\x01B\x0f\n" +
+	"\r_monitor_wait\"\xb2\x01\n" +
 	"\x13AcquireLockResponse\x128\n" +
 	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12,\n" +
 	"\x04held\x18\x02 \x01(\v2\x16.claimlock.v1.LockHeldH\x00R\x04held\x12(\n" +
@@ -4778,6 +4779,7 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*AbandonResponse_Abandoned)(nil),
 		(*AbandonResponse_Lost)(nil),
 	}
+	file_claimlock_v1_coordination_proto_msgTypes[17].OneofWrappers = []any{}
 	file_claimlock_v1_coordination_proto_msgTypes[18].OneofWrappers = []any{
 		(*AcquireLockResponse_Acquired)(nil),
 		(*AcquireLockResponse_Held)(nil),

@@ -91,6 +91,10 @@ func (d *driver) run(ctx context.Context, cmd command) (any, error) {
 		return object{"outcome": "replay", "response": fromResponse(replay)}, err
 	case "idempotent":
 		return d.idempotent(ctx, cmd)
+	case "replayValue":
+		work := func(context.Context, *claimlock.Claim) (object, error) { return nil, kindError("WORK") }
+		value, _, err := claimlock.Do(ctx, d.client, cmd.request(), work)
+		return object{"value": value}, err
 	case "tryLock", "lock", "adopt":
 		lock, err := d.lock(ctx, cmd)
 		if err != nil {
