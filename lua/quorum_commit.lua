@@ -11,7 +11,7 @@
 --   'holding'
 --   'contended': another request has reserved or been granted the lock, this attempt was rolled back, or the member
 --     may have forgotten a later grant
---   RELEASED, FORCED, TAKEN_OVER, LEASE_OVER
+--   RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, ADOPTED
 
 local nonce, attempt, is_confirmed, fence = ARGV[10], ARGV[11], ARGV[12] > 0, ARGV[13]
 -- Here and below, a time in the future means that the clock has jumped backward.

@@ -8,7 +8,7 @@
 -- Votes:
 --   'holding', for 'read' 1 if the stream owns the lease, and otherwise how long a majority is confirmed to have the grant
 --   'too_long': the new lease plus lock_delay exceeds the maximum
---   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, with 1 if a stream may have ended the lease early
+--   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, ADOPTED, with 1 if a stream may have ended the lease early
 
 local action, stream, stamp = ARGV[10], ARGV[7], tonumber(ARGV[8])
 local confirmation, ended, activity = unpack(call('HMGET', LOCK, '!held', '!ended', '!active'))

@@ -4,7 +4,7 @@
 --   ARGV[10] 'RELEASED', or 'FORCED', which also ends hold_at_least
 -- Votes:
 --   'freed', for how long the lock was held; -1 to a retry
---   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER
+--   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, ADOPTED
 
 local state = ARGV[10]
 local reason, is_unseen = spent()

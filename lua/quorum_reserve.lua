@@ -7,7 +7,7 @@
 --   'holding', proposal: the token holds the lock here through another request
 --   'blocked', 1 if the token is first in the queue: another token's grant keeps the lock taken
 --   'contended': another token has reserved the lock
---   RELEASED, FORCED, TAKEN_OVER, LEASE_OVER
+--   RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, ADOPTED
 -- If an earlier request of the token is in the queue, its ticket follows the vote.
 
 local nonce, attempt, policy = ARGV[10], ARGV[11], ARGV[12]

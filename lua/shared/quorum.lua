@@ -9,12 +9,12 @@
 
 -- The fields of a grant, in the order of pack_grant. A reservation ends after ENDS_AT.
 local TOKEN, NONCE, ATTEMPT, ENDS_AT, FENCE, STATE = 1, 2, 3, 4, 5, 6
-local LEASE, ACQUIRED_AT, HOLD_UNTIL, DELAY, OWNER, IS_SEALED = 8, 9, 10, 11, 12, 14
+local HOLDER, LEASE, ACQUIRED_AT, HOLD_UNTIL, DELAY, OWNER, IS_SEALED = 7, 8, 9, 10, 11, 12, 14
 
 -- A waiter is a MessagePack array. It has no name if a server before 0.3.0 queued it, or a heartbeat restored it.
 local INSTANCE, WAITER_NONCE, HEARTBEAT_DEADLINE, TICKET, WAITER_NAME = 1, 2, 3, 4, 5
 
-local REASONS = {RELEASED, 'FORCED', 'TAKEN_OVER', RELEASED = RELEASED_INDEX, FORCED = 2, TAKEN_OVER = 3}
+local REASONS = {RELEASED, 'FORCED', 'TAKEN_OVER', RELEASED = RELEASED_INDEX, FORCED = 2, TAKEN_OVER = 3, ADOPTED = 3}
 local UNSEEN, SPENT_KEPT = 4, 100
 local FORCED_AFTER_RELEASE = 2
 -- How long a free lock is reserved for the waiter that was woken, so that newcomers cannot starve it.
@@ -75,6 +75,7 @@ local function spent()
   end
   local entry = call('HGET', LOCK, token)
   if not entry then return nil, true end
+  if string.sub(entry, 1, 1) == '+' then return 'ADOPTED', false end
   return REASONS[entry % UNSEEN], entry % 8 >= UNSEEN
 end
 
@@ -98,7 +99,8 @@ end
 -- The caller must save.
 local function spend(spent_token, reason, is_unseen)
   spent_count = spent_count + 1
-  call('HSET', LOCK, spent_token, text(spent_count * 8 + REASONS[reason] + (is_unseen and UNSEEN or 0)))
+  local sign = reason == 'ADOPTED' and '+' or ''
+  call('HSET', LOCK, spent_token, sign .. text(spent_count * 8 + REASONS[reason] + (is_unseen and UNSEEN or 0)))
   if spent_count % SPENT_PER_TRIM == 0 then trim_spent() end
 end
 
@@ -106,6 +108,16 @@ end
 local function depend_on_grant(nonce, attempt)
   if grant[NONCE] == nonce then grant[ATTEMPT] = math.max(grant[ATTEMPT], attempt) else grant[NONCE] = '' end
 end
+
+local function transfer_prefix(from) return '!' .. from .. ' ' .. token .. ' ' end
+
+-- The packed grant of `from`, if a transfer from it gave the token its grant here.
+local function transfer_source(from)
+  local source, prefix = call('HGET', LOCK, '!from'), transfer_prefix(from)
+  return source and string.sub(source, 1, #prefix) == prefix and string.sub(source, #prefix + 1)
+end
+
+local function undo_field(nonce, attempt) return '!' .. nonce .. text(attempt) end
 
 local function waiter_of(waiter_token)
   local packed = call('HGET', WAITERS, waiter_token)

@@ -7,7 +7,10 @@
 --   '!held'    'fence time': a majority holds that grant until then. Written only while another member lacks the grant.
 --   '!active'  '!', when the grant's token last committed or renewed, and when another token did. Earlier releases omit it.
 --   '!ended'   '!' and the token whose stream last tried to end its lease
---   token      a spent token: 8 times its number, plus its index in REASONS, plus 4 if it was never granted here
+--   '!from'    '!', the old and new token of the latest transfer, and the old grant, for a rollback
+--   token      a spent token: 8 times its number, plus its index in REASONS, plus 4 if it was never granted here. A leading '+'
+--              marks an adopted token, which earlier releases read as taken over.
+--   '!', nonce, attempt   a transfer that was rolled back, stored and trimmed like a spent token
 -- Times and durations are in microseconds.
 
 local run_id, settings, voting, mark, max_lease, last_promotion, own_database, quarantine_end = unpack(

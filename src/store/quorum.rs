@@ -8,6 +8,7 @@ mod member;
 mod membership;
 mod repair;
 mod round;
+mod transfer;
 mod vote;
 
 use super::{BadUrl, ConnectOptions, LeaseStatus, Store, WakeUp};

@@ -1,16 +1,18 @@
-/* The lock quorum: three members, one lock and two tokens. docs/internals/quorum-protocol.md says what this covers.
+/* The lock quorum: three members, one lock and four tokens. docs/internals/quorum-protocol.md says what this covers.
  *
  * Each script is one atomic step. Once a request has sent a call, the call may run on any member, any number of times or never,
  * until it expires, and its vote may be lost. Time may pass between any two steps, which models pauses. Times are in ticks.
  *
  * search.sh sets these parameters for a search, and tests/it/lua/quorum.rs for the walks. Each is a number, except WITHOUT.
  *   ACQUIRES_A, ACQUIRES_B, RENEWALS   the requests, which start in any order; only token A renews
- *   IN_TURN    1 if they start in that order instead, each after a grant to the token before it
+ *   TRANSFERS_C, TRANSFERS_D   the requests that move A's grant to the tokens C and D, once A has received it
+ *   IN_TURN    1 if acquisitions and renewals start in that order, each after a grant to the token before it
  *   LEASE_A, LEASE_B, MAX_LEASE, TIMEOUT
  *   RESTARTS   how often a member loses its data, one at a time
  *   STRAYS     1 if failed renewals can keep A's lease alive on any members, indefinitely
  *   RELEASE    1 if A can be released, even by an operator while it goes on renewing
- *   UNDO       1 if an acquisition can be rolled back, and leave reservations that it has not counted
+ *   UNDO       1 if an acquisition or a transfer can be rolled back, and leave reservations that it has not counted
+ *   ROLL_BACK  1 if C's client can give up, and send roll_back
  *   AHEAD      how far a clock or another lock may put a proposal ahead of the marks
  *   WITHOUT    the safeguard that a control removes, or NOTHING
  *   WALKS      if defined, the number of random walks to print
@@ -18,20 +20,25 @@
 
 mtype:safeguard = {
   NOTHING, QUARANTINE, MARK, ADOPTION, CAP, COPY_EXPIRY, REPAIR_EXPIRY, BACKDATING, RESTART_CHECK, ONLY_COPIES,
-  ADMISSION_CHECK, OVERTAKE_CHECK
+  ADMISSION_CHECK, OVERTAKE_CHECK, RETRY_MARK, UNDO_MARK, SPENDING, RESTORING
 };
 #define HAS(name) (WITHOUT != name)
 
 /* Votes and the states of a grant, spelled as in the scripts, and the phases of a request. */
-mtype = { accepted, holding, blocked, contended, freed, NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, HELD, UNDONE };
+mtype = { accepted, holding, blocked, contended, freed, NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, ADOPTED, HELD, UNDONE };
 mtype = { Reserving, Renewing, Committing, Repairing, Copying, Undoing, Finished };
 
 #define A 0
 #define B 1
+#define C 2
+#define D 3
+#define RETRIED 255
 #define PROPOSAL 0
 #define REPAIR 1
 #define COPY 2
-#define REQUESTS (ACQUIRES_A + ACQUIRES_B + RENEWALS)
+#define ACQUIRES (ACQUIRES_A + ACQUIRES_B)
+#define FIRST_TRANSFER (ACQUIRES + RENEWALS)
+#define REQUESTS (FIRST_TRANSFER + TRANSFERS_C + TRANSFERS_D)
 #define MAX(a, b) ((a) > (b) -> (a) : (b))
 #define MIN(a, b) ((a) < (b) -> (a) : (b))
 #define MINUS(a, b) ((a) > (b) -> (a) - (b) : 0)
@@ -44,8 +51,10 @@ typedef Member {
   byte quarantine;  /* ends at MAX_LEASE, and counts on to show which requests began before that */
   /* The lock's record. A nonce is a request's index plus 1. */
   byte expiry, reserved_by;
-  mtype state, spent[2];
+  mtype state, spent[4];
   byte token, fence, nonce, lease, first_lease, is_sealed, confirmed_fence, confirmed_for;
+  /* A's fence before a transfer, a bit for each transfer that was rolled back here, and whether C's roll_back has run. */
+  byte source_fence, undone, has_roll_back;
   /* Per request: the vote that it has counted in this round, with the token's fence. */
   mtype counted[REQUESTS];
   byte counted_fence[REQUESTS];
@@ -63,12 +72,17 @@ typedef Request {
 /* A step concerns member m and request r. */
 #define M member[m]
 #define R request[r]
-#define IS_RENEWAL (r >= ACQUIRES_A + ACQUIRES_B)
-#define TOKEN (r >= ACQUIRES_A && !IS_RENEWAL)
-#define TOKEN_OF(nonce) (nonce > ACQUIRES_A)
+#define IS_RENEWAL (r >= ACQUIRES && r < FIRST_TRANSFER)
+#define IS_TRANSFER (r >= FIRST_TRANSFER)
+#define TOKEN TOKEN_OF(r + 1)
+#if TRANSFERS_C
+#define TOKEN_OF(n) (n > FIRST_TRANSFER -> C + (n > FIRST_TRANSFER + TRANSFERS_C) : n > ACQUIRES_A && n <= ACQUIRES)
+#else
+#define TOKEN_OF(n) (n > ACQUIRES_A && n <= ACQUIRES)
+#endif
 #define IS_ACTIVE(k) (request[k].phase && request[k].phase != Finished)
 #define NONCE (IS_RENEWAL -> 0 : r + 1)
-#define LEASE (TOKEN == A -> LEASE_A : LEASE_B)
+#define LEASE (TOKEN == B -> LEASE_B : LEASE_A)
 #define REPAIR_LEASE (R.confirmed_for -> R.confirmed_for : R.first_lease)
 hidden byte vote, value, lease_left, i;
 
@@ -77,14 +91,18 @@ hidden byte vote, value, lease_left, i;
 #define IS_OWN (M.state && M.token == TOKEN)
 #define IS_HOLDER (IS_OWN && M.lease)
 #define IS_CONTESTED (M.reserved_by && TOKEN_OF(M.reserved_by) != TOKEN)
-#define SPENT (IS_OWN && M.state != UNDONE -> (M.lease -> 0 : (M.state == HELD -> LEASE_OVER : RELEASED)) : M.spent[TOKEN])
+#define END_REASON (M.lease -> 0 : (M.state == HELD -> LEASE_OVER : RELEASED))
+#define SPENT_OF(t) (M.state && M.token == t && M.state != UNDONE -> END_REASON : M.spent[t])
+#define SPENT SPENT_OF(TOKEN)
 #define BACKDATED(time) (HAS(BACKDATING) -> MINUS(time, R.age) : (time))
 
 /* The shortest retention that any settings give. For B, one tick also stands for a much shorter lease. */
 inline save() { M.expiry = MAX(M.expiry, (M.token == B && LEASE_B == 1 -> 0 : M.lease) + MAX_LEASE) }
 
 inline record_activity() {
-  for (i : 0 .. ACQUIRES_A + ACQUIRES_B - 1) { WHEN(IS_ACTIVE(i) && TOKEN_OF(i + 1) != TOKEN, M.overtaken[i] = HAS(OVERTAKE_CHECK)) }
+  for (i : 0 .. REQUESTS - 1) {
+    WHEN(IS_ACTIVE(i) && (i < ACQUIRES || i >= FIRST_TRANSFER) && TOKEN_OF(i + 1) != M.token, M.overtaken[i] = HAS(OVERTAKE_CHECK))
+  }
 }
 
 inline depend_on_grant() { WHEN(M.nonce != NONCE, M.nonce = 0) }
@@ -147,6 +165,53 @@ inline undo() {
   printf("undo %d %d %d", m, r, TOKEN); print_vote()
 }
 
+inline check_transfer() {
+  vote = SPENT; value = 0;
+  WHEN(!vote && !IS_HOLDER, vote = SPENT_OF(A); WHEN(!vote && !(M.token == A && M.lease), vote = NOT_FOUND))
+}
+
+inline reserve_transfer(ahead) {
+  check_transfer();
+  if
+  :: !vote && IS_HOLDER -> vote = (M.nonce == NONCE -> accepted : holding)
+  :: !vote && !IS_HOLDER -> vote = (IS_CONTESTED -> contended : accepted); WHEN(vote == accepted, M.reserved_by = NONCE; save())
+  :: else
+  fi;
+  WHEN(vote == accepted || vote == holding, value = MAX(M.mark, ahead) + 1);
+  printf("reserve_transfer %d %d %d %d", m, r, TOKEN, ahead); print_vote()
+}
+
+inline commit_transfer() {
+  check_transfer();
+  WHEN(!vote && ((HAS(UNDO_MARK) && M.undone & (1 << r)) || M.overtaken[r] || IS_RIVAL || (!IS_HOLDER && R.fence <= M.fence)),
+       vote = contended);
+  if
+  :: !vote ->
+     WHEN(!IS_HOLDER, M.source_fence = M.fence; M.spent[A] = ADOPTED; M.token = TOKEN; M.nonce = NONCE);
+     WHEN(M.nonce != NONCE && HAS(RETRY_MARK), M.nonce = RETRIED);
+     M.fence = R.fence; M.lease = MAX(M.lease, LEASE); M.mark = MAX(M.mark, R.fence);
+     M.reserved_by = 0; vote = holding; record_activity(); save()
+  :: else
+  fi;
+  printf("commit_transfer %d %d %d %d %d", m, r, TOKEN, R.fence, R.seen_fence); print_vote()
+}
+
+inline undo_transfer(is_client) {
+  if
+  :: IS_HOLDER && (is_client || M.nonce == NONCE) ->
+     M.token = A; M.fence = M.source_fence; M.nonce = 0; M.source_fence = 0; M.spent[A] = 0; record_activity();
+     WHEN(!HAS(RESTORING), M.state = UNDONE; M.lease = 0)
+  :: else
+  fi;
+  if
+  :: is_client -> M.has_roll_back = true; WHEN(!SPENT && HAS(SPENDING), M.spent[TOKEN] = RELEASED)
+  :: else -> M.undone = M.undone | (1 << r)
+  fi;
+  WHEN(M.reserved_by == NONCE || (is_client && TOKEN_OF(M.reserved_by) == TOKEN), M.reserved_by = 0);
+  save(); vote = accepted; value = 0;
+  printf("undo_transfer %d %d %d %d", m, r, TOKEN, is_client); print_vote()
+}
+
 inline read_lease() {
   vote = (IS_HOLDER -> holding : SPENT);
   WHEN(!vote, vote = NOT_FOUND);
@@ -179,40 +244,57 @@ inline release() {
 
 inline erase_record() {
   for (i : 0 .. REQUESTS - 1) { M.overtaken[i] = false }
-  M.expiry = 0; M.reserved_by = 0; M.state = 0; M.spent[A] = 0; M.spent[B] = 0; M.token = 0; M.fence = 0; M.nonce = 0;
+  for (i : A .. D) { M.spent[i] = 0 }
+  M.expiry = 0; M.reserved_by = 0; M.state = 0; M.token = 0; M.fence = 0; M.nonce = 0;
+  M.source_fence = 0; M.undone = 0; M.has_roll_back = false;
   M.lease = 0; M.first_lease = 0; M.is_sealed = false; M.confirmed_fence = 0; M.confirmed_for = 0
 }
 
 /* ---- The properties ---- */
 
 /* Named so that Spin reports which one has failed. */
-hidden byte leases_overlap, fence_decreases, renews_after_later_grant;
+hidden byte leases_overlap, fence_decreases, renews_after_later_grant, two_adopters, ticket_is_lost;
 
-#define FLOOR(token) MAX(delivered[token], delivered[1 - token] + 1)
+#define ADOPTER_FENCE MAX(delivered[C], delivered[D])
+/* The highest fence of another token. A's response may arrive after its adopter's. */
+#define OTHER_FENCE (TOKEN == A -> delivered[B] : MAX(delivered[A], (TOKEN == B -> ADOPTER_FENCE : delivered[B])))
+#define FLOOR MAX(delivered[TOKEN], OTHER_FENCE + 1)
 
 /* A release can overtake a response, so the response to a released token is compared only with those before its request. */
 inline deliver() {
   printf("deliver %d %d\n", r, R.fence);
   WHEN(!(TOKEN == A && is_released), valid_for[TOKEN] = MAX(valid_for[TOKEN], R.validity));
-  leases_overlap = valid_for[A] && valid_for[B];
+  leases_overlap = (valid_for[A] || valid_for[C] || valid_for[D]) && valid_for[B];
   assert(!leases_overlap);
-  fence_decreases = R.fence < R.floor || (R.validity && valid_for[TOKEN] && R.fence <= delivered[1 - TOKEN]);
+  fence_decreases = R.fence < R.floor || (R.validity && valid_for[TOKEN] && R.fence <= OTHER_FENCE);
   assert(!fence_decreases);
-  delivered[TOKEN] = MAX(delivered[TOKEN], R.fence)
+  delivered[TOKEN] = MAX(delivered[TOKEN], R.fence);
+  two_adopters = delivered[C] && delivered[D];
+  assert(!two_adopters)
 }
 
 /* Holds in every state, so it covers one more renewal than the configuration has. */
-#define WOULD_RENEW(k) (!member[k].is_quarantined && member[k].lease && member[k].token == A && member[k].fence <= delivered[B])
+#define HOLDS_A(k) (member[k].token == A && member[k].lease)
+#define WOULD_RENEW(k) (!member[k].is_quarantined && HOLDS_A(k) && (member[k].fence <= delivered[B] || ADOPTER_FENCE))
 inline check_renewal() {
   renews_after_later_grant = COUNT(WOULD_RENEW) >= 2;
   assert(!renews_after_later_grant)
+}
+
+/* Where a rollback has run, the transfer does not keep the lock from A. That it stays taken is part of leases_overlap. */
+#define IS_ROLLED_BACK ((M.token == C && M.has_roll_back) || (M.nonce != RETRIED && M.undone & (1 << M.nonce - 1)))
+inline check_ticket() {
+  for (m : 0 .. 2) {
+    ticket_is_lost = M.lease && M.token >= C && IS_ROLLED_BACK;
+    assert(!ticket_is_lost)
+  }
 }
 
 /* ---- The server: src/store/quorum ---- */
 
 #define DEADLINE (HAS(CAP) -> MIN(TIMEOUT, MAX_LEASE) : TIMEOUT)
 #define IN_TIME (IS_ACTIVE(r) && R.age < DEADLINE)
-#define COPY_IN_TIME (R.phase == Copying && (R.age < LEASE || !HAS(COPY_EXPIRY)))
+#define COPY_IN_TIME (R.phase == Copying && !IS_TRANSFER && (R.age < LEASE || !HAS(COPY_EXPIRY)))
 #define MAY_COUNT (IN_TIME && !M.is_quarantined && !M.counted[r])
 #define AGREES(k) (member[k].counted[r] == accepted)
 #define MISSED(k) (member[k].counted[r] == NOT_FOUND)
@@ -225,9 +307,15 @@ inline enter(next) {
 }
 
 inline begin() {
-  WHEN(!R.phase, printf("begin %d\n", r); R.floor = FLOOR(TOKEN); R.validity = (IS_RENEWAL -> LEASE : 0));
+  WHEN(!R.phase, printf("begin %d\n", r); R.floor = FLOOR; R.validity = (IS_RENEWAL -> LEASE : 0));
   R.phase = (IS_RENEWAL -> Renewing : Reserving)
 }
+
+inline send_reserve(ahead) { if :: IS_TRANSFER -> reserve_transfer(ahead) :: else -> reserve(ahead) fi }
+
+inline send_commit() { if :: IS_TRANSFER -> commit_transfer() :: else -> commit(PROPOSAL) fi }
+
+inline send_undo() { if :: IS_TRANSFER -> undo_transfer(0) :: else -> undo() fi }
 
 inline count_agreement() {
   M.counted[r] = accepted;
@@ -248,7 +336,7 @@ inline count_renewal() {
 }
 
 inline grant() {
-  deliver();
+  WHEN(!(TOKEN == C && has_given_up), deliver());
   enter(Copying); R.validity = 0; R.floor = 0
 }
 
@@ -289,7 +377,7 @@ inline finish() {
 #define MAY_KEEP(k) (STRAYS && member[k].token == A && member[k].lease == 1)
 inline tick() {
   for (m : 0 .. 2) { WHEN(kept & (1 << m), renew(2)) }
-  COUNT_DOWN(valid_for[A]); COUNT_DOWN(valid_for[B]);
+  for (i : A .. D) { COUNT_DOWN(valid_for[i]) }
   for (r : 0 .. REQUESTS - 1) {
     WHEN(IS_ACTIVE(r), R.age = MIN(R.age + 1, MAX(DEADLINE, MAX_LEASE)); COUNT_DOWN(R.validity));
     WHEN(IS_ACTIVE(r) && !IN_TIME && !COPY_IN_TIME && !(R.validity && COUNT(AGREES) >= 2), finish())
@@ -331,9 +419,9 @@ short walk;
 #define RARELY(n) true
 #endif
 
-#define MAY_BEGIN (!R.phase && RARELY(9) && !M.is_quarantined && (!IN_TURN || r == 0 || delivered[TOKEN_OF(r)]))
+#define IS_DUE (IS_TRANSFER -> delivered[A] : !IN_TURN || r == 0 || delivered[TOKEN_OF(r)])
+#define MAY_BEGIN (!R.phase && RARELY(9) && !M.is_quarantined && IS_DUE)
 #define MAY_RESERVE (!IS_RENEWAL && (MAY_BEGIN || (R.phase == Reserving && MAY_COUNT)))
-#define HOLDS_A(k) (member[k].token == A && member[k].lease)
 #define MAY_RENEW (IS_RENEWAL && ((MAY_BEGIN && COUNT(HOLDS_A)) || (R.phase == Renewing && MAY_COUNT)))
 #define IS_ACQUIRING (!IS_RENEWAL && (R.phase == Reserving || R.phase == Committing))
 #define SENT_COMMIT (R.phase == Committing || (!IS_RENEWAL && R.phase != Reserving && R.fence))
@@ -343,13 +431,14 @@ short walk;
 
 inline step() {
   if
-  :: d_step { MAY_RESERVE -> begin(); reserve(0); count_proposal() }
-  :: d_step { AHEAD && MAY_RESERVE -> begin(); reserve(AHEAD); count_proposal() }
-  :: d_step { UNDO && IN_TIME && !IS_RENEWAL && RARELY(7) -> reserve(0) }
+  :: d_step { MAY_RESERVE -> begin(); send_reserve(0); count_proposal() }
+  :: d_step { AHEAD && MAY_RESERVE -> begin(); send_reserve(AHEAD); count_proposal() }
+  /* A transfer commits despite any reservation, so a search with transfers leaves these out. */
+  :: d_step { UNDO && (IS_WALK || !TRANSFERS_C) && IN_TIME && !IS_RENEWAL && RARELY(7) -> send_reserve(0) }
   :: d_step { MAY_RENEW -> begin(); renew(LEASE); count_renewal() }
   :: d_step { (m == 0 || IS_WALK) && COUNT(AGREES) >= 2 -> decide() }
   /* Losing a commit's vote is the same as never acting on it. */
-  :: d_step { IN_TIME && SENT_COMMIT && (RARELY(4) || (R.phase == Committing && MAY_COUNT)) -> commit(PROPOSAL); count_commit() }
+  :: d_step { IN_TIME && SENT_COMMIT && (RARELY(4) || (R.phase == Committing && MAY_COUNT)) -> send_commit(); count_commit() }
   /* The server copies only to members that lack the grant. */
   :: d_step { COPY_IN_TIME && (RARELY(4) || R.age) -> commit(COPY) }
   :: d_step { COPY_IN_TIME && RENEWALS && TOKEN == A -> confirm() }
@@ -358,7 +447,10 @@ inline step() {
   :: d_step { R.phase == Repairing && IN_TIME && (R.age < REPAIR_LEASE || !HAS(REPAIR_EXPIRY)) ->
        commit((R.confirmed_for -> REPAIR : PROPOSAL)) }
   :: d_step { UNDO && m == 0 && IN_SOME_WALKS(5) && RARELY(3) && IS_ACQUIRING -> give_up() }
-  :: d_step { R.phase == Undoing && RARELY(3) -> undo() }
+  :: d_step { R.phase == Undoing && RARELY(3) -> send_undo() }
+#if ROLL_BACK
+  :: d_step { r == FIRST_TRANSFER && R.phase && !delivered[C] && IN_SOME_WALKS(4) && RARELY(5) -> has_given_up = true; undo_transfer(1) }
+#endif
   /* These belong to no request. Request 0 supplies token A. */
   :: d_step { r == 0 && RELEASE && IN_SOME_WALKS(3) && RARELY(3) && MAY_RELEASE ->
        is_released = true; valid_for[A] = 0; release() }
@@ -386,7 +478,7 @@ active
 proctype quorum() {
   Member member[3];
   Request request[REQUESTS];
-  byte delivered[2], valid_for[2], is_released, restarts, kept, m, r;
+  byte delivered[4], valid_for[4], is_released, has_given_up, restarts, kept, m, r;
   short steps;
   do
   :: atomic {
@@ -402,7 +494,7 @@ proctype quorum() {
        fi;
        step();
        d_step {
-         check_renewal(); m = 0; r = 0;
+         check_renewal(); check_ticket(); m = 0; r = 0;
 #ifdef WALKS
          steps++
 #else

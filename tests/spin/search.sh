@@ -8,8 +8,8 @@ directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 cd "$directory"
 
-DEFAULTS=(ACQUIRES_A=1 ACQUIRES_B=1 RENEWALS=0 IN_TURN=0 LEASE_A=1 LEASE_B=1 MAX_LEASE=1 TIMEOUT=5
-    RESTARTS=0 STRAYS=0 RELEASE=0 UNDO=0 AHEAD=0 WITHOUT=NOTHING)
+DEFAULTS=(ACQUIRES_A=1 ACQUIRES_B=1 RENEWALS=0 TRANSFERS_C=0 TRANSFERS_D=0 IN_TURN=0 LEASE_A=1 LEASE_B=1 MAX_LEASE=1 TIMEOUT=5
+    RESTARTS=0 STRAYS=0 RELEASE=0 UNDO=0 ROLL_BACK=0 AHEAD=0 WITHOUT=NOTHING)
 
 search() { # the property that must fail, or 'none'; parameter...
     local expected=$1 parameter violation
@@ -43,6 +43,8 @@ faults=(RESTARTS=1 STRAYS=1 RELEASE=1)
 admission=("${faults[@]}" MAX_LEASE=2 LEASE_B=2)
 renewal=("${faults[@]}" RENEWALS=1)
 repair=("${renewal[@]}" IN_TURN=1 MAX_LEASE=2 LEASE_A=2)
+transfer=(ACQUIRES_B=0 TRANSFERS_C=1)
+transfer_faults=("${transfer[@]}" RENEWALS=1 RESTARTS=1 STRAYS=1)
 
 search none RESTARTS=3 UNDO=1 AHEAD=2
 search none ACQUIRES_A=2 UNDO=1
@@ -51,6 +53,10 @@ search none ACQUIRES_A=2 RENEWALS=1
 search none "${admission[@]}"
 search none "${renewal[@]}"
 search none "${repair[@]}"
+search none "${transfer[@]}" TRANSFERS_D=1 UNDO=1 ROLL_BACK=1
+search none "${transfer[@]}" TRANSFERS_C=2 UNDO=1
+search none TRANSFERS_C=1 UNDO=1 ROLL_BACK=1 IN_TURN=1
+search none "${transfer_faults[@]}" RELEASE=1
 
 # Each comment names the test in tests/it/faults/quorum that checks the safeguard on the server.
 stale=renews_after_later_grant
@@ -65,3 +71,10 @@ search $stale WITHOUT=ADMISSION_CHECK "${admission[@]}"       # admission_gives_
 search $stale WITHOUT=OVERTAKE_CHECK "${renewal[@]}"          # overtaken_attempt_grants_nothing
 search $stale WITHOUT=REPAIR_EXPIRY "${repair[@]}"            # slow_renewal_repairs_nothing
 search $stale WITHOUT=BACKDATING "${repair[@]}"               # late_call_prolongs_no_repair
+
+search two_adopters WITHOUT=OVERTAKE_CHECK "${transfer_faults[@]}" TRANSFERS_D=1 # overtaken_transfer_grants_nothing
+search leases_overlap WITHOUT=RESTORING TRANSFERS_C=1 ROLL_BACK=1 IN_TURN=1      # failed_transfer_leaves_ticket_valid
+search ticket_is_lost WITHOUT=SPENDING "${transfer[@]}" ROLL_BACK=1              # one_adopter_wins_on_two_members
+# The replay checks these two.
+search ticket_is_lost WITHOUT=UNDO_MARK "${transfer[@]}" UNDO=1
+search $stale WITHOUT=RETRY_MARK "${transfer[@]}" TRANSFERS_C=2 UNDO=1

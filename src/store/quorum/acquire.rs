@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The range of the upper bound of the random delay after a split vote.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(50);
 
 /// One call of [`Quorum::attempt_lock`].
 struct Acquisition<'a> {
@@ -369,11 +369,11 @@ fn is_blocked(vote: &Vote) -> bool {
     vote.kind == Kind::Blocked
 }
 
-fn denies(vote: &Vote) -> bool {
+pub(super) fn denies(vote: &Vote) -> bool {
     matches!(vote.kind, Kind::Denied(_))
 }
 
-fn accepts(vote: &Vote) -> bool {
+pub(super) fn accepts(vote: &Vote) -> bool {
     matches!(vote.kind, Kind::Accepted | Kind::Holding)
 }
 

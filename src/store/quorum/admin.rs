@@ -226,6 +226,7 @@ impl Quorum {
         let outcome = self.release(id, token, LossReason::Forced, deadline);
         Ok(match outcome.await? {
             ReleaseOutcome::Released { .. } => true,
+            ReleaseOutcome::Lost(LossReason::Adopted) => false,
             ReleaseOutcome::Lost(reason) => is_held || (reason == released && !was_released),
         })
     }

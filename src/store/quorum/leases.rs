@@ -64,7 +64,7 @@ impl Quorum {
     }
 
     /// Runs a call that needs the lock to be held. Copies of the grant belong to the stream `owner`.
-    async fn confirm_and_copy(
+    pub(super) async fn confirm_and_copy(
         &self,
         id: &LockId,
         call: impl Fn() -> Call,

@@ -4,7 +4,7 @@
 //! remaining calls finish in the background.
 
 use super::Quorum;
-use super::vote::{Grant, Vote};
+use super::vote::{Grant, Vote, count};
 use crate::store::arguments::Arguments;
 use crate::store::keys::{self, Keys};
 use crate::store::reply::Reply;
@@ -258,6 +258,16 @@ impl Round {
                 }
             });
         }
+    }
+
+    /// Waits for the remaining votes in the background, and calls `notify` if any member may lack the grant.
+    pub(super) fn if_incomplete(mut self, notify: impl FnOnce() + Send + 'static) {
+        tokio::spawn(async move {
+            _ = self.collect(|_| false).await;
+            if count(&self.votes, Vote::holds) < self.quorum.members.len() {
+                notify();
+            }
+        });
     }
 
     /// Copies a grant that a majority has confirmed to the members that responded without it. If

@@ -15,6 +15,7 @@ pub(super) enum Kind {
     Contended,
     Freed,
     TooLong,
+    InUse,
     Denied(LossReason),
 }
 
@@ -59,6 +60,7 @@ impl Vote {
             "contended" => Kind::Contended,
             "freed" => Kind::Freed,
             "too_long" => Kind::TooLong,
+            "in_use" => Kind::InUse,
             word => Kind::Denied(LossReason::parse(word).ok_or_else(|| reply.unexpected_kind())?),
         };
         let bytes = reply.fields().bytes()?;
@@ -164,8 +166,9 @@ impl<'a> Packed<'a> {
 
 /// The most specific reason among the denials. A member that missed an event reports an earlier one.
 pub(super) fn loss_reason(votes: &[Vote]) -> Option<LossReason> {
-    use LossReason::{Forced, LeaseOver, NotFound, Released, TakenOver};
-    [Forced, Released, TakenOver, LeaseOver, NotFound]
+    use LossReason::{Adopted, Forced, LeaseOver, NotFound, Released, TakenOver};
+    // A member that lacked an adopted grant takes its release for the first news of it.
+    [Forced, Adopted, Released, TakenOver, LeaseOver, NotFound]
         .into_iter()
         .find(|reason| votes.iter().any(|vote| vote.kind == Kind::Denied(*reason)))
 }

@@ -5,6 +5,7 @@ mod delays;
 mod link;
 mod members;
 mod operations;
+mod transfers;
 
 use crate::support::builders::*;
 use crate::support::service::patient;

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
-const WALKS: usize = 1000;
-const PARAMETERS: &str = "ACQUIRES_A=3 ACQUIRES_B=1 RENEWALS=2 IN_TURN=0 LEASE_A=2 LEASE_B=1 \
-    TIMEOUT=5 RESTARTS=2 STRAYS=1 RELEASE=1 UNDO=1 AHEAD=2 WITHOUT=NOTHING";
+const PARAMETERS: &str = "ACQUIRES_B=1 IN_TURN=0 LEASE_A=2 LEASE_B=1 TIMEOUT=5 RESTARTS=2 STRAYS=1 \
+    RELEASE=1 UNDO=1 AHEAD=2 WITHOUT=NOTHING";
+const ACQUISITIONS: &str = "ACQUIRES_A=3 RENEWALS=2 TRANSFERS_C=0 TRANSFERS_D=0 ROLL_BACK=0";
+const TRANSFERS: &str = "ACQUIRES_A=1 RENEWALS=1 TRANSFERS_C=2 TRANSFERS_D=1 ROLL_BACK=1";
 /// In microseconds.
 const TICK: i64 = 10_000_000;
 const MAX_LEASE: i64 = 3 * TICK;
@@ -38,9 +39,23 @@ const REFUSALS: [(&str, &str); 13] = [
     ("voting == 0 or began < quarantine_end", "false"),
 ];
 
+const TRANSFER_REFUSALS: [(&str, &str); 6] = [
+    (
+        "if not is_holder() then return vote(spent()",
+        "if not grant then return vote(spent()",
+    ),
+    ("reservation and not is_own(reservation)", "false"),
+    ("attempt_undone or", ""),
+    ("or is_overtaken", ""),
+    ("or is_rival", ""),
+    // Not a refusal, but it makes the rollback refuse.
+    ("grant[NONCE] = RETRIED", ""),
+];
+
 /// Each walk is its number, followed by one step per line.
-fn walks() -> Vec<String> {
-    let parameters = format!("{PARAMETERS} WALKS={WALKS} MAX_LEASE={}", MAX_LEASE / TICK);
+fn walks(requests: &str, count: usize) -> Vec<String> {
+    let max_lease = MAX_LEASE / TICK;
+    let parameters = format!("{PARAMETERS} {requests} WALKS={count} MAX_LEASE={max_lease}");
     let directory = tempfile::tempdir().unwrap();
     let output = Command::new("spin")
         .current_dir(&directory)
@@ -58,7 +73,7 @@ fn walks() -> Vec<String> {
         .output();
     let output = String::from_utf8(output.expect("spin is on PATH").stdout).unwrap();
     let walks = Vec::from_iter(output.split("walk ").skip(1).map(str::to_owned));
-    assert_eq!(walks.len(), WALKS, "{}", walks.last().unwrap_or(&output));
+    assert_eq!(walks.len(), count, "{}", walks.last().unwrap_or(&output));
     walks
 }
 
@@ -74,7 +89,8 @@ struct Replay {
 impl Replay {
     async fn start() -> Self {
         let stores = Stores::start(Backend::Quorum).await;
-        let scripts = ["reserve", "commit", "undo", "lease", "release", "member"].map(|name| {
+        let names = "reserve commit undo transfer undo_transfer lease release member".split(' ');
+        let scripts = names.map(|name| {
             let family = if name == "member" { name } else { "quorum" };
             (
                 name,
@@ -84,7 +100,7 @@ impl Replay {
         Self {
             members: join_all(stores.members.iter().map(|member| member.connect())).await,
             stores,
-            scripts: scripts.into(),
+            scripts: scripts.collect(),
             now: 0,
             began: BTreeMap::new(),
         }
@@ -104,7 +120,8 @@ impl Replay {
                 let (step, expected) = line.split_once(" = ").unwrap_or((line, ""));
                 let actual = self.step(step).await;
                 // The scripts compare these times, so their order within a tick must show.
-                if step.starts_with("begin") || actual.starts_with("holding") {
+                let is_dated = step.starts_with("begin") || step.starts_with("undo_transfer");
+                if is_dated || actual.starts_with("holding") {
                     self.advance(ms(1));
                 }
                 if actual != expected {
@@ -163,10 +180,20 @@ impl Replay {
             ..Common::default()
         };
         let (script, arguments) = match (action, rest) {
-            ("reserve", &[ahead]) => {
+            ("reserve" | "reserve_transfer", &[ahead]) => {
                 (common.not_after, common.highest_seen) = (began + MAX_LEASE, BASE_FENCE + ahead);
-                (action, format!("{request},#1,no,#1,#0,holder"))
+                match action {
+                    "reserve" => (action, format!("{request},#1,no,#1,#0,holder")),
+                    _ => ("transfer", format!("0,{request},#1,reserve,#0")),
+                }
             }
+            ("commit_transfer", &[fence, seen]) => {
+                let [fence, seen] = [fence, seen].map(|fence| BASE_FENCE + fence);
+                let grant = format!("#0,#{fence},#{seen},holder,#{began}");
+                ("transfer", format!("0,{request},#1,commit,{grant}"))
+            }
+            ("undo_transfer", [0]) => (action, format!("0,{request},#1,#1")),
+            ("undo_transfer", [1]) => (action, "0,,#0,#1".to_owned()),
             ("commit", &[nonce, kind, fence, seen, lease, left, held_for, earlier]) => {
                 let attempt = match nonce {
                     0 => ",#0".to_owned(),
@@ -231,7 +258,7 @@ fn describe(script: &str, packed: &[u8], now: i64) -> String {
     let number = |at: usize| f64::from_le_bytes(packed[at..at + 8].try_into().unwrap()) as i64;
     let ticks = |micros: i64| (micros.max(0) + TICK / 2) / TICK;
     let value = match script {
-        "reserve" => (number(8) - BASE_FENCE).max(0),
+        "reserve" | "transfer" => (number(8) - BASE_FENCE).max(0),
         "lease" => ticks(number(8)),
         _ => 0,
     };
@@ -262,16 +289,27 @@ fn describe(script: &str, packed: &[u8], now: i64) -> String {
 #[tokio::test]
 #[ignore = "make test-model"]
 async fn scripts_agree_with_model() {
-    let (walks, mut replay) = (walks(), Replay::start().await);
-    if let Some(disagreement) = replay.disagreement(&walks).await {
+    check(&walks(ACQUISITIONS, 1000), "commit", &REFUSALS).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-model"]
+async fn transfers_agree_with_model() {
+    check(&walks(TRANSFERS, 500), "transfer", &TRANSFER_REFUSALS).await;
+}
+
+/// Replays the walks, and then again without each of the script's refusals, which must show.
+async fn check(walks: &[String], script: &'static str, refusals: &[(&str, &str)]) {
+    let mut replay = Replay::start().await;
+    if let Some(disagreement) = replay.disagreement(walks).await {
         panic!("{disagreement}");
     }
-    let commit = assemble("quorum", "quorum_commit");
-    for (refusal, disabled) in REFUSALS {
-        assert_eq!(commit.matches(refusal).count(), 1, "{refusal}");
-        let mutant = Script::new(&commit.replace(refusal, disabled));
-        replay.scripts.insert("commit", mutant);
-        let found = replay.disagreement(&walks).await;
+    let source = assemble("quorum", &format!("quorum_{script}"));
+    for (refusal, disabled) in refusals {
+        assert_eq!(source.matches(refusal).count(), 1, "{refusal}");
+        let mutant = Script::new(&source.replace(refusal, disabled));
+        replay.scripts.insert(script, mutant);
+        let found = replay.disagreement(walks).await;
         let found = found.unwrap_or_else(|| panic!("no walk needs `{refusal}`"));
         eprintln!("{} needs `{refusal}`", found.lines().next().unwrap());
     }

@@ -9,7 +9,7 @@ use crate::support::outcome::Request as _;
 use crate::support::program::Program;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, release, renew_lock};
+use crate::support::requests::{acquire, release, renew_lock, transfer};
 use crate::support::service::{Admin, Coordination, channel};
 use crate::support::stores::skip_quarantine;
 use crate::support::{Backend, Outcome, Stores, eventually};
@@ -132,6 +132,10 @@ impl Scenario {
 
     async fn renew_a(&self) -> tonic::Result<Outcome> {
         renew_lock("r", "a").send(self.a.clone()).await
+    }
+
+    fn transfer_to_b(&self) -> JoinHandle<tonic::Result<Outcome>> {
+        tokio::spawn(transfer("r", "a", "b").send(self.a.clone()))
     }
 
     async fn release_a(&self) -> tonic::Result<Outcome> {
@@ -275,6 +279,65 @@ async fn overtaken_attempt_grants_nothing() {
     s.links[1].resume("commit b").await;
     // Members 0 and 2 now have a's grant, and could renew it after the quarantine.
     rival.await.unwrap().unwrap().held();
+}
+
+cases! { failed_transfer_leaves_ticket_valid:
+    commit_on_minority(false),
+    caller_disconnects(true),
+}
+
+async fn failed_transfer_leaves_ticket_valid(is_cancelled: bool) {
+    let mut s = Scenario::start().await;
+    s.stores.freeze();
+    s.grant_a().await;
+    let ticket = s.renew_a().await.unwrap().renewed().fencing_token;
+    let is_transferred = &format!("HEXISTS {RECORD} !from");
+    s.links[2].lose("transfer a");
+    if is_cancelled {
+        s.links[1].delay("transfer a");
+        let adoption = s.transfer_to_b();
+        wait_for_reply(&s.stores.members[0], is_transferred, 1).await;
+        adoption.abort();
+        adoption.await.unwrap_err();
+        // This follows the cancellation on the same connection.
+        acquire("other", "c")
+            .lease(MAX_LEASE)
+            .send(s.a.clone())
+            .await
+            .unwrap();
+        s.links[1].resume("transfer a").await;
+    } else {
+        s.links[1].lose("transfer a");
+        let failure = s.transfer_to_b().await.unwrap().unwrap_err();
+        assert_eq!(failure.code(), Code::Unavailable);
+    }
+
+    // From here on, every majority needs the members that may have committed.
+    s.links[2].lose("renew a");
+    for member in &s.stores.members {
+        wait_for_reply(member, is_transferred, 0).await;
+    }
+    assert_eq!(s.renew_a().await.unwrap().renewed().fencing_token, ticket);
+    s.links[1].resume("transfer a").await;
+    let adopted = s.transfer_to_b().await.unwrap().unwrap().acquired();
+    assert!(adopted.fencing_token > ticket && !adopted.already_held);
+}
+
+#[tokio::test]
+async fn overtaken_transfer_grants_nothing() {
+    let s = Scenario::start().await;
+    s.grant_a().await;
+    s.links[0].delay("transfer a");
+    s.links[1].lose("transfer a");
+    let adoption = s.transfer_to_b();
+    wait_for_reply(&s.stores.members[2], &format!("HEXISTS {RECORD} !from"), 1).await;
+    s.links[2].lose("transfer a");
+    s.lose_data().await;
+    s.renew_a().await.unwrap().renewed();
+    s.links[0].resume("transfer a").await;
+    // Members 1 and 2 now have a's grant, and could give it to a second adopter after the quarantine.
+    let failure = adoption.await.unwrap().unwrap_err();
+    assert_eq!(failure.code(), Code::Unavailable);
 }
 
 #[tokio::test]

@@ -17,7 +17,9 @@ const DELAY: &str = "return {err = 'LOADING delayed'}";
 const BEFORE_HASH: &[u8] = b"EVALSHA\r\n$40\r\n";
 
 /// The first entry that occurs in a call's arguments names it.
-const ACTIONS: [(&str, &[u8]); 6] = [
+const ACTIONS: [(&str, &[u8]); 8] = [
+    ("prepare", b"\xa7reserve"),
+    ("transfer", b"\xa6commit"),
     ("reserve", b"\xa2no"),
     ("commit", b"holder "),
     ("renew", b"renew"),
@@ -26,7 +28,8 @@ const ACTIONS: [(&str, &[u8]); 6] = [
     ("force", b"FORCED"),
 ];
 
-/// Calls are named by action and token, as in "commit a". A copy or a repair is a commit too.
+/// Calls are named by action and token, as in "commit a". A copy or a repair is a commit too. The
+/// phases of a transfer from a to b are "prepare a" and "transfer a".
 pub struct Link {
     pub address: SocketAddr,
     state: Arc<Mutex<State>>,

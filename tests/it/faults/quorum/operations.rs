@@ -13,7 +13,7 @@ use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
 use claimlock_client::proto::{AcquireLockRequest, ListLocksRequest, LossReason, Released};
 
-fn long(resource: &str, name: &str) -> AcquireLockRequest {
+pub fn long(resource: &str, name: &str) -> AcquireLockRequest {
     acquire(resource, name).lease(secs(200))
 }
 
@@ -277,7 +277,7 @@ async fn minority_grant_gets_a_new_fence() {
 }
 
 /// Disconnects a member, or reconnects it, without a restart.
-async fn set_reachable(f: &Fixture, member: usize, is_reachable: bool) {
+pub async fn set_reachable(f: &Fixture, member: usize, is_reachable: bool) {
     let (member, rule) = (&f.members[member], if is_reachable { "+" } else { "-" });
     member
         .run(&format!("ACL SETUSER claimlock {rule}evalsha"))
