@@ -3,7 +3,8 @@
 use super::*;
 use crate::support::claims::SECOND;
 use crate::support::redis::SERVICE;
-use LossReason::{Forced, Released, TakenOver};
+use crate::support::requests::transfer;
+use LossReason::{Adopted, Forced, Released, TakenOver};
 use resolve_claim_request::Resolution;
 
 #[behaviour(locks)]
@@ -20,6 +21,11 @@ async fn lock_forced_or_taken_over(f: &mut Fixture) {
     let growth = after.growth_since(&before);
     assert_eq!(growth["claimlock_lease_lost_total{reason=\"forced\"}"], 1.0);
     assert_eq!(growth["claimlock_leases{kind=\"lock\"}"], -1.0);
+
+    let lease = hold_lock(f, "adopted").await;
+    stream.renew(&lease).await;
+    f.call(transfer("adopted", "a", "b")).await.acquired();
+    assert_eq!(promptly(stream.next_lost()).await, (lease, Adopted));
 
     let lease = hold_lock(f, "expired").await;
     stream.renew(&lease).await;
