@@ -2,7 +2,7 @@
 -- Ends a running claim for an operator. The claim stays in flight until its lease expires, so no successor starts sooner. The
 -- holder's token is spent, so it cannot renew or abandon; only complete.lua still accepts it.
 --   KEYS[1] record, KEYS[2] response
---   ARGV[4] the grant's fencing token   ARGV[5] reason   ARGV[6] the tenant's maximum retention, ms
+--   ARGV[4] the grant's fencing token   ARGV[5] reason
 -- Returns after {now,
 --   'resolved', before, after}: each as get_claim describes a key. A retry changes nothing
 --   'left', description}: that grant is not in flight
@@ -13,9 +13,8 @@ local before = describe(r, state)
 if state ~= IN_FLIGHT or r[FENCE] ~= tonumber(ARGV[4]) then return {now, 'left', before} end
 
 if not find_ended(r) then
-  -- The token stays spent even if a duplicate's stricter policy extends the claim's retention.
-  local last_expiry = math.max(r[EXPIRES_AT], r[LEASE_END] + ARGV[6] * 1000)
-  spend(r, r[TOKEN], 'FORCED', last_expiry + memory, ENDED)
+  -- Any longer would keep the record, with its checkpoint, beyond its retention.
+  spend(r, r[TOKEN], 'FORCED', r[EXPIRES_AT] + memory, ENDED)
   tell_lost(r[OWNER], KEYS[1], r[TOKEN], 'FORCED')
   -- Neither a rollback nor the end of a stream may shorten the lease.
   heard(r)

@@ -9,7 +9,7 @@
 --   late
 CREATE FUNCTION claimlock.end_claim(
   p_not_after bigint, p_highest bigint, p_memory_ms bigint, p_tenant text, p_scope text, p_key text,
-  p_fence bigint, p_reason text, p_max_retention_ms bigint
+  p_fence bigint, p_reason text
 ) RETURNS SETOF claimlock.told
 LANGUAGE plpgsql VOLATILE
 SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' SET enable_seqscan = off
@@ -18,7 +18,6 @@ DECLARE
   v_memory CONSTANT interval := p_memory_ms * interval '1 ms';
   v_epoch CONSTANT bigint := (SELECT e.epoch FROM claimlock.epoch e WHERE e.is_only);
   v_now timestamptz;
-  v_last_expiry timestamptz;
   v_before claimlock.told;
   r claimlock.claims;
 BEGIN
@@ -37,9 +36,8 @@ BEGIN
 
   v_before := claimlock.tell(r, v_now, 'resolved', NULL, NULL, v_epoch);
   IF (claimlock.spent_as(r, r.token, v_now, v_memory)).reason IS NULL THEN
-    -- The token stays spent even if a duplicate's stricter policy extends the claim's retention.
-    v_last_expiry := greatest(r.expires, r.lease_end + p_max_retention_ms * interval '1 ms');
-    r.spent := claimlock.spend(r.spent, r.token, 'FORCED', v_last_expiry + v_memory, 3, NULL, v_now);
+    -- Any longer would keep the row, with its checkpoint, beyond its retention.
+    r.spent := claimlock.spend(r.spent, r.token, 'FORCED', r.expires + v_memory, 3, NULL, v_now);
     r.abandon_reason := p_reason;
     -- Neither a rollback nor the end of a stream may shorten the lease.
     r.nonce := NULL;

@@ -42,8 +42,8 @@ const RESOLVE_INSPECTED: Statement = Statement {
 const END_CLAIM: Statement = Statement {
     text: select!(
         "*",
-        "claimlock.end_claim($1, $2, $3, $4, $5, $6, $7, $8, $9)",
-        "$10"
+        "claimlock.end_claim($1, $2, $3, $4, $5, $6, $7, $8)",
+        "$9"
     ),
     idempotent: true,
     ..RESOLVE
@@ -188,10 +188,9 @@ impl Ledger {
         request: &EndClaim,
         deadline: Instant,
     ) -> Result<(Resolved, Record), Failure> {
-        let parameters: [Parameter<'_>; 3] = [
+        let parameters: [Parameter<'_>; 2] = [
             (&request.fencing_token, Type::INT8),
             (&to_text(request.reason.as_str()), Type::TEXT),
-            (&self.max_retention(&request.id), Type::INT8),
         ];
         let rows = self.call_rows_serialized(END_CLAIM, &request.id, &parameters, deadline);
         self.resolved(&request.id, rows.await?)

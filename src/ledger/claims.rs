@@ -562,7 +562,7 @@ impl Ledger {
     }
 
     /// The tenant's maximum retention in milliseconds.
-    pub(super) fn max_retention(&self, id: &ClaimId) -> i64 {
+    fn max_retention(&self, id: &ClaimId) -> i64 {
         millis(self.settings().max_retention.of(&id.tenant).millis())
     }
 }

@@ -462,9 +462,7 @@ impl Store {
     ) -> Result<Resolved, Failure> {
         let keys = keys::claim(&request.id);
         let ending = self.run(&scripts::FORCE_END_CLAIM, &keys, deadline, |call| {
-            call.arg(request.fencing_token)
-                .arg(request.reason.as_str())
-                .arg(self.max_retention(&request.id));
+            call.arg(request.fencing_token).arg(request.reason.as_str());
         });
         resolved(&request.id, &mut ending.await?)
     }

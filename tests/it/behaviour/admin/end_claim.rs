@@ -67,11 +67,11 @@ async fn holder_can_still_complete(f: &mut Fixture) {
 }
 
 #[behaviour(claims)]
-async fn stays_ended_if_a_stricter_policy_extends_the_retention(f: &mut Fixture) {
+async fn stays_ended_for_its_retention(f: &mut Fixture) {
     let first = prepare(f, "k", State::InFlight).await;
     end(f, "k", &first).await;
     check(f, strict_claim("k", "b"), in_flight(1, "a", LEASE)).await;
-    f.advance(MAX_RETENTION - HOUR);
+    f.advance(KEPT + TOKEN_RETENTION);
     assert_cannot_renew(f, "k").await;
 }
 

@@ -100,7 +100,7 @@ async fn complete_replies() {
 async fn force_end_replies_and_rollbacks() {
     let mut s = Runner::start().await;
     s.freeze();
-    let force_end = |fence: i64| call!("force_end_claim", fence, "it hangs", MAX_RETENTION_MS);
+    let force_end = |fence: i64| call!("force_end_claim", fence, "it hangs");
     let fence = s.grant(claim("a")).await;
     s.check_late(force_end(fence)).await;
     s.check_read_only(force_end(fence + 1), "left _").await;
