@@ -69,7 +69,7 @@ pub fn request(data: &[u8]) {
     bounded::<PipelineRequest>("CoordinationService/Pipeline", bytes);
     bounded::<ResolveClaimRequest>("AdminService/ResolveClaim", bytes);
     bounded::<ResolveInspectedClaimRequest>("AdminService/ResolveInspectedClaim", bytes);
-    match which % 21 {
+    match which % 22 {
         0 => {
             let claim = |message| convert::claims::claim(message, limits);
             if let Some(parsed_once) = parsed::<ClaimRequest, _>(bytes, claim) {
@@ -129,6 +129,7 @@ pub fn request(data: &[u8]) {
         })),
         19 => drop(parsed(bytes, convert::data_loss::acknowledgement)),
         20 => drop(parsed(bytes, convert::admin::end_claim)),
+        21 => drop(parsed(bytes, convert::locks::transfer)),
         _ => drop(parsed(bytes, |m| convert::locks::watch(m, limits))),
     }
 }

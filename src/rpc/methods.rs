@@ -105,6 +105,7 @@ methods! {
         AcquireLock(AcquireLockRequest): Role::Lock, Normal, work(request.wait);
         RenewLock(RenewLockRequest): Role::Lock, High, Quota::Exempt;
         ReleaseLock(ReleaseLockRequest): Role::Lock, High, Quota::Exempt;
+        TransferLock(TransferLockRequest): Role::Lock, High, Quota::Exempt;
         WatchLock(WatchLockRequest):
             if caller.permit().has(Role::Read).is_ok() { Role::Read } else { Role::Lock }, Normal,
             if waits(request.wait) { work(request.wait) } else { Quota::Read };
@@ -117,6 +118,7 @@ methods! {
             if request.with_checkpoint { Role::Resolve } else { Role::Read }, Normal, Quota::Read;
         ListUncertainClaims(ListUncertainClaimsRequest): Role::Read, Normal, list(request.all_tenants);
         ResolveInspectedClaim(ResolveInspectedClaimRequest): Role::Resolve, Normal, Quota::Exempt;
+        EndClaim(EndClaimRequest): Role::Resolve, Normal, Quota::Exempt;
         GetLock(GetLockRequest): Role::Read, Normal, Quota::Read;
         ListLocks(ListLocksRequest): Role::Read, Normal, list(request.all_tenants);
         ListLockWaiters(ListLockWaitersRequest): Role::Read, Normal, Quota::Read;

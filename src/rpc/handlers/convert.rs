@@ -121,6 +121,7 @@ fn to_lost(reason: LossReason) -> proto::Lost {
         LossReason::Forced => (Reason::Forced, "revoked by an operator"),
         LossReason::Completed => (Reason::Completed, "the claim is completed"),
         LossReason::LeaseOver => (Reason::LeaseOver, "the lock's lease expired"),
+        LossReason::Adopted => (Reason::Adopted, "the lock was adopted by another holder"),
     };
     proto::Lost {
         reason: reason.into(),

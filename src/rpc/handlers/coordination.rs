@@ -11,7 +11,8 @@ use claimlock_client::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, KeepAliveRequest, PipelineRequest,
     ReleaseLockRequest, ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse,
-    RenewLockRequest, RenewLockResponse, WatchLockRequest, WatchLockResponse,
+    RenewLockRequest, RenewLockResponse, TransferLockRequest, TransferLockResponse,
+    WatchLockRequest, WatchLockResponse,
 };
 use prost::Message as _;
 use std::sync::Arc;
@@ -105,6 +106,13 @@ impl CoordinationService for Coordination {
         &self,
         request: Request<ReleaseLockRequest>,
     ) -> Result<Response<ReleaseLockResponse>, Status> {
+        self.handle(request).await
+    }
+
+    async fn transfer_lock(
+        &self,
+        request: Request<TransferLockRequest>,
+    ) -> Result<Response<TransferLockResponse>, Status> {
         self.handle(request).await
     }
 

@@ -4,6 +4,7 @@
 //! tonic-health keeps the statuses and serves Check and Watch. This module adds List, and Watch of
 //! an unknown service.
 
+use crate::metrics::AgeMetrics;
 use crate::rpc::services::{
     admin_service_server, coordination_service_server, data_loss_service_server,
 };
@@ -35,6 +36,7 @@ pub(crate) struct Health {
     /// The services that the reporter knows, which it cannot list.
     names: watch::Sender<BTreeSet<String>>,
     pub(in crate::rpc) stores: StoreHealth,
+    ages: AgeMetrics,
 }
 
 const FOLLOW_READINESS: [&str; 4] = [
@@ -48,17 +50,22 @@ const LIVENESS: &str = "liveness";
 const MAX_NAME_BYTES: usize = 256;
 /// Response metadata key for the server version, which the standard message has no field for.
 const VERSION_KEY: &str = "claimlock-version";
+/// Response metadata keys for two gauges, in seconds. `doctor` reads them without a credential, and
+/// without knowing the metrics address.
+pub(crate) const STALLED_LOCK_KEY: &str = "claimlock-lock-stalled";
+pub(crate) const OLDEST_CLAIM_KEY: &str = "claimlock-claim-running";
 /// Marks responses from the HTTP port, so that a client can report that it has the wrong port.
 const PROBE_PORT_KEY: &str = "claimlock-probe-port";
 const MAX_PROBE_BYTES: usize = 1024;
 
 impl Health {
     /// Starts as live but not ready.
-    pub(crate) async fn new() -> Self {
+    pub(crate) async fn new(ages: AgeMetrics) -> Self {
         let health = Self {
             reporter: HealthReporter::new(),
             names: watch::Sender::default(),
             stores: StoreHealth::default(),
+            ages,
         };
         health.set(&FOLLOW_READINESS, false).await;
         health.set(&[LIVENESS], true).await;
@@ -129,7 +136,11 @@ impl health_server::Health for Handler {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let status = self.0.standard_service().check(request).await;
         let status = status.map_err(|_| Status::not_found("unknown service"))?;
-        Ok(with_version(status.into_inner()))
+        let mut response = with_version(status.into_inner());
+        let (metadata, ages) = (response.metadata_mut(), &self.0.ages);
+        metadata.insert(STALLED_LOCK_KEY, ages.stalled_lock.seconds().into());
+        metadata.insert(OLDEST_CLAIM_KEY, ages.oldest_claim.seconds().into());
+        Ok(response)
     }
 
     async fn list(
@@ -186,7 +197,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_follows_a_service_from_unknown() {
-        let health = Health::new().await;
+        let health = Health::new(AgeMetrics::default()).await;
         let request = Request::new(HealthCheckRequest {
             service: "redis".to_owned(),
         });

@@ -20,8 +20,8 @@ use claimlock_client::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, LossReason, Lost, ReleaseLockRequest,
     ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse, RenewLockRequest,
-    RenewLockResponse, WatchLockRequest, WatchLockResponse, complete_response,
-    renew_claim_response,
+    RenewLockResponse, TransferLockRequest, TransferLockResponse, WatchLockRequest,
+    WatchLockResponse, complete_response, renew_claim_response,
 };
 use claimlock_domain::failure::Failure;
 use claimlock_domain::lock::WatchLock;
@@ -438,6 +438,27 @@ impl UnaryRequest for ReleaseLockRequest {
         let release = limit.map_failure(convert::locks::release(take(self)))?;
         let result = coordinator.release_lock(release, limit.at).await;
         without_grant(limit, result.map(convert::locks::release_response))
+    }
+}
+
+impl UnaryRequest for TransferLockRequest {
+    type Response = TransferLockResponse;
+
+    async fn execute(
+        &mut self,
+        coordinator: &Coordinator,
+        context: &CallContext,
+    ) -> UnaryResult<TransferLockResponse> {
+        let (limit, is_rollback) = (context.limit(coordinator.lock_timeout()), self.roll_back);
+        let transfer = limit.map_failure(convert::locks::transfer(take(self)))?;
+        if is_rollback {
+            let result = coordinator.roll_back_transfer(&transfer, limit.at).await;
+            return without_grant(limit, result.map(|()| convert::locks::rolled_back()));
+        }
+        let tenant = transfer.id.tenant.as_str().to_owned();
+        let result = coordinator.transfer_lock(transfer, context.call_time(limit, None));
+        let (outcome, grant) = limit.map_failure(result.await)?;
+        Ok((convert::locks::transfer_response(tenant, outcome), grant))
     }
 }
 

@@ -2,11 +2,15 @@
 
 use super::{ALL, BACKENDS, Backend, LATEST, RECORD_LOSS, Stores, Variant, WITHOUT_QUORUM};
 use super::{client, failover, read, released, wait_for_queue, write};
+use crate::support::client_ext::ClientExt as _;
+use crate::support::outcome::{Outcome, Request as _};
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
 use crate::support::program::{FILE, Program};
 use crate::support::redis::{RedisOptions, RedisServer};
+use crate::support::requests::{acquire, release, renew_lock, transfer};
 use crate::support::shell::{Shell, run};
 use crate::support::{BOUND, eventually};
+use claimlock_client::proto::LossReason;
 use claimlock_client::{Acquisition, Idempotency, Lock, Policy, Request, Response, WorkError};
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
@@ -82,6 +86,26 @@ async fn old_server_neither_renews_nor_frees_an_ended_claim() {
         let forget = "claims resolve k --forget --reason test --yes";
         old.exits(82, forget).await;
         new.exits(0, &format!("complete {holder}")).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn old_server_honours_a_transfer() {
+    side_by_side(BACKENDS, async |[old, new], _| {
+        let (old, new) = tokio::join!(old.coordination(), new.coordination());
+        old.retry(acquire("r", "web")).await.acquired();
+        let refused = transfer("r", "web", "a").send(old.clone()).await;
+        assert_eq!(refused.unwrap_err().code(), tonic::Code::Unimplemented);
+        let grant = new.retry(transfer("r", "web", "a")).await.acquired();
+        let taken_over = Outcome::Lost(LossReason::TakenOver);
+        assert_eq!(old.call(renew_lock("r", "web")).await, taken_over);
+        assert_eq!(old.call(release("r", "web")).await, taken_over);
+        old.call(acquire("r", "b")).await.held();
+        let renewed = old.call(renew_lock("r", "a")).await.renewed();
+        assert_eq!(renewed.fencing_token, grant.fencing_token);
+        old.call(release("r", "a")).await.released();
     })
     .await;
 }

@@ -21,7 +21,7 @@ pub(super) fn is_required(field: &FieldDescriptor) -> bool {
         ("Claim", "claim_token") | ("AcquireLock", "lock_token") | ("Abandon", "reason") => false,
         (_, "key" | "resource" | "claim_token" | "lock_token" | "reason" | "etag") => true,
         ("ResolveClaim" | "EndClaim", "fencing_token") | ("Header", "name") => true,
-        ("AcknowledgeDataLoss", "id") => true,
+        ("AcknowledgeDataLoss", "id") | (_, "from_lock_token") => true,
         _ => false,
     })
 }
@@ -33,7 +33,7 @@ fn keywords(field: &FieldDescriptor) -> Option<Value> {
         (_, "key" | "resource") => json!({"minLength": 1, "maxLength": 255, "pattern": "^[ -~]*$"}),
         (_, "scope" | "key_prefix" | "resource_prefix") => json!({"maxLength": 255, "pattern": "^[ -~]*$"}),
         ("Claim" | "AcquireLock", "claim_token" | "lock_token") => json!({"maxLength": 64, "pattern": "^([A-Za-z0-9_-]{16,64})?$"}),
-        (_, "claim_token" | "lock_token") => json!({"minLength": 16, "maxLength": 64, "pattern": "^[A-Za-z0-9_-]*$"}),
+        (_, "claim_token" | "lock_token" | "from_lock_token") => json!({"minLength": 16, "maxLength": 64, "pattern": "^[A-Za-z0-9_-]*$"}),
         (_, "operation" | "holder") => json!({"maxLength": 255, "x-bytes": [0, 255]}),
         ("Abandon", "reason") => json!({"maxLength": 1024, "x-bytes": [0, 1024]}),
         (_, "reason") => json!({"minLength": 1, "maxLength": 1024, "pattern": r"\S", "x-bytes": [1, 1024]}),

@@ -9,7 +9,7 @@ use claimlock_domain::lease::RenewOutcome;
 use claimlock_domain::limits::Limits;
 use claimlock_domain::lock::{
     AcquireLock, AcquireOutcome, HolderInfo, LockMode, ReleaseLock, ReleaseOutcome, RenewLock,
-    WaiterInfo, WatchLock,
+    TransferLock, WaiterInfo, WatchLock,
 };
 use claimlock_domain::name::{Holder, LockId, Resource, Tenant};
 use claimlock_domain::token::LockToken;
@@ -70,6 +70,7 @@ pub(in crate::rpc) fn acquire(
             lock_delay: lock_delay?.unwrap_or(default_lock_delay?),
             is_delay_default: lock_delay?.is_none(),
             wait: wait?.at_most(quota.max_wait),
+            monitor_wait: request.monitor_wait == Some(true) && hold_at_least?.millis().get() == 0,
         })
     };
     violations.finish(parts())
@@ -188,6 +189,55 @@ pub(in crate::rpc) fn release_response(outcome: ReleaseOutcome) -> proto::Releas
             }),
             ReleaseOutcome::Lost(reason) => Outcome::Lost(to_lost(reason)),
         }),
+    }
+}
+
+pub(in crate::rpc) fn transfer(
+    request: proto::TransferLockRequest,
+) -> Result<TransferLock, Failure> {
+    let mut violations = Violations::default();
+    let id = lock_id(&mut violations, request.tenant, request.resource);
+    let from = violations.check("from_lock_token", LockToken::parse(request.from_lock_token));
+    let token = LockToken::parse(request.lock_token).and_then(|token| {
+        let is_new = from.as_ref() != Some(&token);
+        let same = || InvalidValue::invalid("lock_token must differ from from_lock_token");
+        is_new.then_some(token).ok_or_else(same)
+    });
+    let token = violations.check("lock_token", token);
+    let holder = violations.check("holder", Holder::parse(request.holder));
+    let lease = violations.check("lease", optional(request.lease, LockLease::parse));
+    let parts = || {
+        Some(TransferLock {
+            id: id?,
+            from: from?,
+            token: token?,
+            holder: holder?,
+            lease: lease?,
+        })
+    };
+    violations.finish(parts())
+}
+
+pub(in crate::rpc) fn transfer_response(
+    tenant: String,
+    outcome: AcquireOutcome,
+) -> proto::TransferLockResponse {
+    use proto::acquire_lock_response::Outcome as Acquisition;
+    use proto::transfer_lock_response::Outcome;
+    proto::TransferLockResponse {
+        outcome: match acquire_response(tenant, outcome).outcome {
+            Some(Acquisition::Acquired(acquired)) => Some(Outcome::Acquired(acquired)),
+            Some(Acquisition::Lost(lost)) => Some(Outcome::Lost(lost)),
+            // A transfer is never blocked by another holder.
+            Some(Acquisition::Held(_)) | None => None,
+        },
+    }
+}
+
+pub(in crate::rpc) fn rolled_back() -> proto::TransferLockResponse {
+    use proto::transfer_lock_response::Outcome;
+    proto::TransferLockResponse {
+        outcome: Some(Outcome::RolledBack(proto::RolledBack {})),
     }
 }
 

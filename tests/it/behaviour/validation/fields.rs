@@ -36,6 +36,8 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         (_, "scope" | "key_prefix" | "resource_prefix") => [printable(), good([""])].concat(),
         ("Claim" | "AcquireLock", "claim_token" | "lock_token") => [tokens(), good([""])].concat(),
         (_, "claim_token" | "lock_token") => [tokens(), bad([""])].concat(),
+        // On the sample's resource, the new token already holds the lock.
+        (_, "from_lock_token") => with("resource", "free", [tokens(), bad([""])].concat()),
         (_, "operation" | "holder") => [text(255), good([""])].concat(),
         ("Abandon", "reason") => [text(KIB), good([""])].concat(),
         (_, "reason") => [text(KIB), bad(["", "   ", "\n\t", "\u{a0}\u{2003}"])].concat(),
@@ -60,7 +62,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         // Covered by `headers`.
         ("Header", "name" | "value") => vec![],
 
-        ("AcquireLock" | "RenewLock", "lease") => durations(MILLISECOND, DAY),
+        ("AcquireLock" | "RenewLock" | "TransferLock", "lease") => durations(MILLISECOND, DAY),
         ("AcquireLock", "wait") => durations(Duration::ZERO, HOUR),
         (_, "hold_at_least") => durations(Duration::ZERO, DAY),
         (_, "lock_delay" | "default_lock_delay") => durations(Duration::ZERO, MINUTE),
@@ -76,7 +78,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         (_, "etag") => bad(["", "a\0"]),
         (_, "extend") => bad([raw(-1, 0), raw(0, 0), raw(31 * 86_400, 0)]),
         (_, "forget" | "erase_response") => good([""]),
-        (_, "keep_checkpoint" | "with_checkpoint" | "scan" | "has_default_lock_delay") => good([1]),
+        (_, "keep_checkpoint" | "with_checkpoint" | "scan" | "has_default_lock_delay" | "monitor_wait" | "roll_back") => good([1]),
         _ => panic!("add valid and invalid values for {message}.{field} to {}", file!()),
     }
 }

@@ -132,6 +132,7 @@ async fn empty_message_names_required_fields() {
             "RenewClaim" | "Complete" | "Abandon" => "key claim_token",
             "AcquireLock" | "GetLock" | "WatchLock" | "ListLockWaiters" => "resource",
             "RenewLock" | "ReleaseLock" => "resource lock_token",
+            "TransferLock" => "resource from_lock_token lock_token",
             "ResolveClaim" => "key fencing_token reason resolution",
             "EndClaim" => "key fencing_token reason",
             "ForceReleaseLock" => "resource reason",
