@@ -40,7 +40,7 @@ pub(super) fn report(id: &LockId, reply: &mut Fields, expiry: LossReason) -> Res
     while !fields.is_empty() {
         let (holder, _, role) = next(&mut fields)?;
         let reason = match role.as_str() {
-            "BLOCKS" => None,
+            "BLOCKS" | "UNUSED" => None,
             "FORCED" => Some(LossReason::Forced),
             _ => Some(expiry),
         };

@@ -13,7 +13,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::log_queue::Stderr;
 use crate::settings::{LogFormat, LogSettings, Warning};
-use crate::trace::{Collector, ExportError, Protocol, SPANS, TraceExporter, TraceSettings};
+use crate::trace::{
+    Collector, ExportError, Protocol, SPANS, TraceExporter, TraceSettings, is_sdk_event,
+};
 use claimlock_domain::audit;
 use std::time::Instant;
 
@@ -101,7 +103,8 @@ where
     let audit = Targets::new().with_target(audit::TARGET, Level::INFO);
     // The log layer must not enable export spans, or they would be created needlessly. Without a
     // level hint, this filter would be evaluated for every trace-level event in dependencies.
-    let exclude_spans = filter_fn(|metadata| metadata.target() != SPANS);
+    // The SDK's events are not rate-limited, so the exporter logs its own instead.
+    let exclude_spans = filter_fn(|metadata| metadata.target() != SPANS && !is_sdk_event(metadata));
     let exclude_spans = exclude_spans.with_max_level_hint(LevelFilter::TRACE);
     let filter = settings.level.filter().or(audit).and(exclude_spans);
     let lines = tracing_subscriber::fmt::layer()

@@ -12,7 +12,7 @@ mod span;
 mod tls;
 
 pub use context::{Origin, TraceId, tracestate};
-pub(crate) use drops::dropped_spans;
+pub(crate) use drops::{dropped_spans, is_sdk_event};
 pub use export::{Collector, ExportError, Protocol, SPANS, TraceExporter};
 pub use holders::Holder;
 pub use http::HttpSpan;

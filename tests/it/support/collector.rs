@@ -9,7 +9,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
 use opentelemetry_proto::tonic::collector::trace::v1::{
-    ExportTraceServiceRequest, ExportTraceServiceResponse,
+    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -46,6 +46,8 @@ struct Exports {
     headers: Vec<String>,
     /// Whether the latest request was compressed.
     is_gzip: bool,
+    /// If set, the spans with this name are rejected through a partial success.
+    rejected_name: Option<&'static str>,
 }
 
 #[derive(Debug, Clone)]
@@ -92,11 +94,16 @@ fn by_name(attributes: &[KeyValue]) -> BTreeMap<String, String> {
 }
 
 impl Receiver {
-    fn record(&self, headers: &HeaderMap, request: ExportTraceServiceRequest) {
+    fn record(
+        &self,
+        headers: &HeaderMap,
+        request: ExportTraceServiceRequest,
+    ) -> ExportTraceServiceResponse {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let mut exports = self.0.lock().unwrap();
         exports.headers.push(header("x-test").unwrap_or("").into());
         exports.is_gzip = header("grpc-encoding").or(header("content-encoding")) == Some("gzip");
+        let earlier = exports.spans.len();
         for batch in request.resource_spans {
             let resource = by_name(&batch.resource.unwrap_or_default().attributes);
             let spans = batch.scope_spans.into_iter().flat_map(|scope| scope.spans);
@@ -106,6 +113,14 @@ impl Receiver {
                 span,
             }));
         }
+        let partial_success = exports.rejected_name.map(|name| {
+            let spans = exports.spans[earlier..].iter();
+            ExportTracePartialSuccess {
+                rejected_spans: spans.map(|it| i64::from(it.span.name == name)).sum(),
+                error_message: "over quota".to_owned(),
+            }
+        });
+        ExportTraceServiceResponse { partial_success }
     }
 }
 
@@ -116,8 +131,7 @@ impl TraceService for Receiver {
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        self.record(&metadata.into_headers(), request);
-        Ok(Response::new(ExportTraceServiceResponse::default()))
+        Ok(self.record(&metadata.into_headers(), request).into())
     }
 }
 
@@ -130,8 +144,7 @@ async fn over_http(State(receiver): State<Receiver>, headers: HeaderMap, body: B
         plain = body.into();
     }
     let request = ExportTraceServiceRequest::decode(&plain[..]).unwrap();
-    receiver.record(&headers, request);
-    ExportTraceServiceResponse::default().encode_to_vec()
+    receiver.record(&headers, request).encode_to_vec()
 }
 
 async fn serve(protocol: &str, listener: TcpListener, receiver: Receiver) {
@@ -169,6 +182,10 @@ impl Collector {
             ("OTEL_EXPORTER_OTLP_HEADERS", "x-test=here".to_owned()),
             ("OTEL_BSP_SCHEDULE_DELAY", "20".to_owned()),
         ]
+    }
+
+    pub fn reject(&self, name: &'static str) {
+        self.receiver.0.lock().unwrap().rejected_name = Some(name);
     }
 
     pub fn spans(&self) -> Vec<ExportedSpan> {

@@ -29,6 +29,8 @@ pub(super) struct SpanIds {
     pub(super) span: [u8; 8],
     /// The `sampled` trace flag.
     pub(super) sampled: bool,
+    /// The `random-trace-id` flag of Trace Context level 2, which must stay with its trace ID.
+    pub(super) is_random: bool,
 }
 
 impl SpanIds {
@@ -46,11 +48,17 @@ impl SpanIds {
             trace: TraceId(trace),
             span,
             sampled: flags & 1 == 1,
+            is_random: flags & 2 == 2,
         })
     }
 
+    /// The standard requires unknown flags to be cleared.
+    pub(super) fn flags(self) -> u8 {
+        u8::from(self.sampled) | (u8::from(self.is_random) << 1)
+    }
+
     pub(super) fn traceparent(self) -> String {
-        let (trace, span, flags) = (self.trace, SpanId(self.span), u8::from(self.sampled));
+        let (trace, span, flags) = (self.trace, SpanId(self.span), self.flags());
         format!("00-{trace}-{span}-{flags:02x}")
     }
 }
@@ -89,6 +97,7 @@ impl Origin {
             trace: self.trace_id()?,
             span: *self.0.get(16..)?.first_chunk()?,
             sampled: true,
+            is_random: false,
         })
     }
 }
@@ -124,6 +133,15 @@ mod tests {
         assert!(!unsampled.expect("it is valid").sampled);
         let later = SpanIds::parse(&format!("01-{TRACE}-b7ad6b7169203331-01-more"));
         assert!(later.is_some());
+    }
+
+    #[test]
+    fn only_known_flags_are_passed_on() {
+        let header = |flags| format!("00-{TRACE}-b7ad6b7169203331-{flags}");
+        for (received, sent) in [("01", "01"), ("02", "02"), ("03", "03"), ("ff", "03")] {
+            let ids = SpanIds::parse(&header(received)).expect("it is valid");
+            assert_eq!(ids.traceparent(), header(sent));
+        }
     }
 
     #[test]

@@ -130,12 +130,13 @@ impl TraceExporter {
         }
     }
 
-    /// Returns a `tracing` layer that only receives RPC and database spans.
+    /// Returns a `tracing` layer that only receives RPC and database spans, and the collector's
+    /// rejections.
     pub fn layer<S>(&self) -> impl Layer<S> + use<S>
     where
         S: Subscriber + for<'a> LookupSpan<'a>,
     {
-        tracing_opentelemetry::layer()
+        let spans = tracing_opentelemetry::layer()
             .with_tracer(self.provider.tracer("claimlock"))
             .with_context_activation(false)
             .with_level(false)
@@ -143,7 +144,9 @@ impl TraceExporter {
             .with_target(false)
             .with_threads(false)
             .with_tracked_inactivity(false)
-            .with_filter(self.filter)
+            .with_filter(self.filter);
+        // Directly on a registry, only the last layer's level hint applies.
+        drops::partial_success_layer().and_then(spans)
     }
 
     /// Flushes the remaining spans and shuts down, waiting until `limit` at most.
@@ -296,8 +299,9 @@ impl opentelemetry_sdk::trace::SpanExporter for RuntimeExporter {
             Ok(result) => result,
             Err(error) => Err(OTelSdkError::InternalFailure(error.to_string())),
         };
-        if result.is_err() {
-            drops::count_failed(spans);
+        match result {
+            Ok(()) => drops::count_rejected(spans),
+            Err(_) => drops::count_failed(spans),
         }
         let was_healthy = self.healthy.swap(result.is_ok(), Ordering::Relaxed);
         match &result {

@@ -73,7 +73,9 @@ impl Conflicts {
     /// Links the span to every holder. Its attributes name the one that blocked it for longest.
     pub(super) fn record(mut self, span: &Span, own: Option<SpanIds>) {
         // A background read can find the call's own grant.
-        self.seen.retain(|seen| seen.holder.origin.span() != own);
+        let own = own.map(Origin::from_span);
+        self.seen
+            .retain(|seen| Some(&seen.holder.origin) != own.as_ref());
         if let Some((since, ahead)) = self.wait {
             span::wait(span, since.elapsed(), ahead);
         }

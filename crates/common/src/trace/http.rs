@@ -32,6 +32,7 @@ impl HttpSpan {
             trace: TraceId((rand::random::<u128>() | 1).to_le_bytes()),
             span: (rand::random::<u64>() | 1).to_le_bytes(),
             sampled: false,
+            is_random: false,
         });
         let headers = request.headers_mut();
         if caller.is_none() {

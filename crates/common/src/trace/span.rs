@@ -117,16 +117,13 @@ pub(super) fn start(
         trace: TraceId(own.trace_id().to_bytes()),
         span: own.span_id().to_bytes(),
         sampled: own.is_sampled(),
+        is_random: caller.is_some_and(|caller| caller.is_random),
     });
     (span, ids)
 }
 
 fn span_context(ids: SpanIds, state: TraceState) -> SpanContext {
-    let flags = if ids.sampled {
-        TraceFlags::SAMPLED
-    } else {
-        TraceFlags::default()
-    };
+    let flags = TraceFlags::new(ids.flags());
     let trace = opentelemetry::trace::TraceId::from_bytes(ids.trace.0);
     SpanContext::new(trace, SpanId::from_bytes(ids.span), flags, true, state)
 }

@@ -194,13 +194,16 @@ async fn ended_locks() {
         (3, "delayed"),
         (4, "forced"),
         (5, "released"),
+        (6, "crashed"),
     ];
     for (trace, name) in locks {
-        let lock = acquire(name, "a").lease(if trace < 4 { secs(60) } else { HOUR });
-        let lock = if name == "delayed" {
-            lock.lock_delay(secs(60))
-        } else {
-            lock
+        let lock = acquire(name, "a").lease(secs(60));
+        let lock = match name {
+            "forced" | "released" => lock.lease(HOUR),
+            "delayed" => lock.lock_delay(secs(60)),
+            // A library's renewed lease, whose holder stops before the first renewal.
+            "crashed" => lock.lease(secs(55)).default_lock_delay(secs(5)),
+            _ => lock,
         };
         p.on(0).acquire_lock(in_trace(trace, lock)).await.unwrap();
     }
@@ -240,14 +243,15 @@ async fn ended_locks() {
     let late = p.span(20, "RenewLock").await;
     assert_eq!(late.attribute("claimlock.loss_reason"), Some("lease_over"));
     for (trace, reason, is_error) in [
-        (1, "taken_over", false),
         (2, "taken_over", false),
         (3, "lease_over", true),
         (4, "forced", true),
+        (6, "taken_over", false),
     ] {
         p.assert_loss(trace, "AcquireLock", reason, is_error).await;
     }
-    assert_eq!(p.losses().await, [1, 2, 3, 4].map(trace_id));
+    // The fixed lease expired as intended.
+    assert_eq!(p.losses().await, [2, 3, 4, 6].map(trace_id));
 }
 
 #[tokio::test]

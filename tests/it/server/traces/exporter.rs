@@ -198,13 +198,33 @@ async fn outage_blocks_nothing_and_logs_once() {
     }
 }
 
-async fn dropped_spans(server: &Program) -> [f64; 2] {
+async fn dropped_spans(server: &Program) -> [f64; 3] {
     let scrape = Scrape::at(server.http).await;
-    ["queue_full", "export_failed"].map(|reason| {
+    ["queue_full", "export_failed", "rejected"].map(|reason| {
         scrape.value(&format!(
             "claimlock_spans_dropped_total{{reason=\"{reason}\"}}"
         ))
     })
+}
+
+#[tokio::test]
+async fn rejected_spans_are_counted_and_logged_once() {
+    let redis = RedisServer::start().await;
+    for protocol in PROTOCOLS {
+        let collector = Collector::start(protocol).await;
+        collector.reject(CLAIM);
+        let server = serve(&redis, &collector, &[]).await;
+        let mut client = server.coordination().await;
+        for calls in 1..=3 {
+            client.claim(claim("k", "a")).await.unwrap();
+            eventually("only the rejected spans to be counted", async || {
+                (dropped_spans(&server).await == [0.0, 0.0, f64::from(calls)]).then_some(())
+            })
+            .await;
+        }
+        server.wait_for_log("over quota").await;
+        assert_eq!(server.log().matches("over quota").count(), 1);
+    }
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ async fn one_trace_per_request() {
     let upstream = listener.local_addr().unwrap();
     let echo = async |headers: HeaderMap| headers["traceparent"].to_str().unwrap().to_owned();
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(echo)).into_future());
-    let (shell, parent) = (Shell::new(server.grpc), format!("00-{TRACE}-{SPAN}-01"));
+    let (shell, parent) = (Shell::new(server.grpc), format!("00-{TRACE}-{SPAN}-03"));
     let continued = format!("traceparent: {parent}\r\ntracestate: a=1\r\ntracestate: b=2\r\n");
 
     let mut received = Vec::new();
@@ -71,10 +71,12 @@ async fn one_trace_per_request() {
         assert_eq!(request.attribute("http.response.status_code"), Some("200"));
         for call in calls {
             assert_eq!(call.span.parent_span_id, request.span.span_id);
+            let flags = if request.parent_id() == SPAN { 3 } else { 1 };
+            assert_eq!(call.span.flags & 0xff, flags);
             assert_eq!(call.span.trace_state, request.span.trace_state);
             assert_eq!(
                 *upstream,
-                format!("00-{}-{}-01", request.trace_id(), call.parent_id())
+                format!("00-{}-{}-{flags:02x}", request.trace_id(), call.parent_id())
             );
         }
     }
