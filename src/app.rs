@@ -414,7 +414,7 @@ async fn serve(
     };
 
     announce(&listeners);
-    let health = Health::new().await;
+    let health = Health::new(metrics.ages().clone()).await;
     let (ready, readiness) = watch::channel(Readiness::RedisUnavailable);
     let graceful = GracefulShutdown::default();
     let state = http::HttpState {

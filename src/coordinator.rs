@@ -17,7 +17,9 @@ mod queue;
 mod quotas;
 mod report;
 mod shedding;
+mod stuck;
 mod tiers;
+mod transfer;
 mod watches;
 
 pub(crate) use admin::Operator;
@@ -41,6 +43,7 @@ use leases::Streams;
 use queue::Queue;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
+use stuck::StuckHolders;
 use tiers::Tiers;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -88,6 +91,7 @@ pub(crate) struct Coordinator {
     watches: Watches,
     quotas: Quotas,
     holders: Arc<holders::Holders>,
+    stuck: StuckHolders,
     shedder: Arc<shedding::Shedder>,
     refuses_after_loss: bool,
     /// Background tasks, aborted when the last clone is dropped.
@@ -140,7 +144,11 @@ impl Coordinator {
         background.extend(backlog::monitor(&claims, &metrics));
         let losses = data_loss::monitor(claims.clone(), metrics.clone(), refuses_after_loss);
         background.push(AbortOnDropHandle::new(tokio::spawn(losses)));
+        let (stuck, ages) = (StuckHolders::default(), metrics.ages().clone());
+        let checks = (stuck.clone()).monitor(claims.clone(), locks.clone(), queue.clone(), ages);
+        background.push(AbortOnDropHandle::new(tokio::spawn(checks)));
         Self {
+            stuck,
             queue,
             streams,
             claim_waits,

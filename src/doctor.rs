@@ -6,6 +6,7 @@ mod postgres;
 mod redis;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
@@ -16,9 +17,9 @@ use crate::app::{self, redis_options};
 use crate::config::{AllSettingsArgs, LoadedConfig};
 use checks::{
     Check, Level, MIN_TIMEOUT, certificate, data_loss, embedded, ledger, quorum, replication,
-    server, steps, store, store_ids, topology, uncertain,
+    server, steps, store, store_ids, stuck, topology, uncertain,
 };
-use claimlock_common::settings::{ClientSettings, SettingsError, Warning};
+use claimlock_common::settings::{ClientSettings, SettingsError, Warning, any_duration};
 use claimlock_ctl::terminal::output;
 use claimlock_ctl::terminal::output::{Format, TableOutput};
 use claimlock_ctl::terminal::progress::Progress;
@@ -48,7 +49,8 @@ Examples:
       jq -r '.checks[] | select(.level != \"ok\") | .finding'
 
 Checks the store, lock quorum, ledger, steps databases and TLS certificate that claimlock serve would use with the same \
-settings, and each server at --endpoint with its uncertain claims. An unacknowledged data loss fails if it stops new claims. \
+settings, and each server at --endpoint with its uncertain claims and stuck holders. \
+An unacknowledged data loss fails if it stops new claims. \
 Each check reports ok, warn or FAIL, with a suggested fix. \
 To test permissions, it writes Redis keys that are removed within seconds; it never writes to the \
 ledger. Each step is limited by --store-timeout or --ledger-timeout (at least 1s), or by \
@@ -74,6 +76,10 @@ pub(crate) struct Doctor {
     /// Print the ACL SETUSER command for a least-privilege Redis user instead of running checks
     #[arg(long)]
     acl: bool,
+
+    /// Warn about a running claim, or the holder of a lock with monitored waiters, from this age
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = any_duration)]
+    stuck_after: Duration,
 
     /// For install.sh: print the stores' identities instead of running checks
     #[arg(long, hide = true, value_name = "NONCE")]
@@ -140,6 +146,7 @@ impl Doctor {
             let mut losses = None;
             if let Some(client) = serving {
                 checks.push(uncertain::run(client, call_timeout).await);
+                checks.extend(stuck::run(&instances, self.stuck_after).await);
                 losses = Some(claimlock_ctl::list_data_losses(client).await);
             }
             (checks, losses)

@@ -4,6 +4,7 @@
 //! capped. Known series are initialized to zero so that their first increment shows up in `rate()`.
 //! Callers hold handles to their series to avoid a label lookup per request.
 
+mod ages;
 mod calls;
 mod capacity;
 mod outcomes;
@@ -12,6 +13,7 @@ mod replication;
 mod steps;
 mod uncertain;
 
+pub(crate) use ages::AgeMetrics;
 pub(crate) use calls::{CallMetrics, Code, MethodMetrics, MethodName};
 pub(crate) use capacity::MemorySample;
 pub(crate) use outcomes::TenantLimit;
@@ -61,6 +63,7 @@ struct Inner {
     outcomes: Outcomes,
     uncertain: UncertainMetrics,
     steps: StepMetrics,
+    ages: AgeMetrics,
     lock_wait: Histogram,
     lock_held: Histogram,
     lost: [Counter; LossReason::ALL.len()],
@@ -109,6 +112,7 @@ impl Metrics {
         let outcomes = Outcomes::register(&mut registry, tenants);
         let uncertain = UncertainMetrics::register(&mut registry);
         let steps = StepMetrics::register(&mut registry);
+        let ages = AgeMetrics::register(&mut registry);
         let lock_wait = lock_histogram();
         registry.register_with_unit(
             "claimlock_lock_wait",
@@ -234,6 +238,7 @@ impl Metrics {
             outcomes,
             uncertain,
             steps,
+            ages,
             lock_wait,
             lock_held,
             lost,
@@ -312,6 +317,10 @@ impl Metrics {
             AcquireOutcome::Lost(reason) => self.lost(*reason),
             AcquireOutcome::Acquired(_) | AcquireOutcome::Held(_) => {}
         }
+    }
+
+    pub(crate) fn ages(&self) -> &AgeMetrics {
+        &self.0.ages
     }
 
     pub(crate) fn steps(&self) -> &StepMetrics {

@@ -46,7 +46,7 @@ pub(crate) use connection::settings::ServeSettings;
 pub(crate) use connection::tls::{Tls, TlsError, inspect_certificate};
 pub(crate) use graceful_shutdown::GracefulShutdown;
 pub(crate) use handlers::convert::data_loss::to_proto as data_loss_to_proto;
-pub(crate) use handlers::health::Health;
+pub(crate) use handlers::health::{Health, OLDEST_CLAIM_KEY, STALLED_LOCK_KEY};
 pub(crate) use server::{Port, serve};
 
 /// The generated services. Their messages are those of [`claimlock_client::proto`].

@@ -347,6 +347,24 @@ groups:
           summary: "Idempotency keys are being reused for different requests"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsmismatch
 
+      # Set the next two thresholds above your longest job. The range bridges a client's move to another instance.
+      - alert: ClaimlockLockStuck
+        expr: max by (job) (max_over_time(claimlock_lock_stalled_seconds{job="claimlock"}[2m])) > 900
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A lock's holder has kept it for over 15 minutes, and others are waiting"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlocklockstuck
+
+      - alert: ClaimlockClaimStuck
+        expr: max by (job) (max_over_time(claimlock_claim_oldest_running_seconds{job="claimlock"}[2m])) > 3600
+        labels:
+          severity: critical
+        annotations:
+          summary: "A claim has been running for over an hour"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimstuck
+
       - alert: ClaimlockLeasesLost
         expr: sum by (job) (increase(claimlock_lease_lost_total{job="claimlock", reason=~"taken_over|lease_over"}[10m])) > 10
         labels:

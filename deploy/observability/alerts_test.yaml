@@ -951,3 +951,38 @@ tests:
       - {eval_time: 35m, alertname: ClaimlockCallPending, exp_alerts: []}
       - {eval_time: 35m, alertname: ClaimlockFunctionUnfinished, exp_alerts: []}
       - {eval_time: 35m, alertname: ClaimlockStepsUnchecked, exp_alerts: []}
+
+  - name: a holder hangs, its clients move to another instance with a gap, and an operator ends it
+    interval: 1m
+    input_series:
+      - {series: 'claimlock_lock_stalled_seconds{job="claimlock", instance="a:7421"}', values: '0+60x69 stale'}
+      - {series: 'claimlock_lock_stalled_seconds{job="claimlock", instance="b:7421"}', values: '0x70 4260+60x9 0x9'}
+      - {series: 'claimlock_claim_oldest_running_seconds{job="claimlock", instance="a:7421"}', values: '0+60x69 stale'}
+      - {series: 'claimlock_claim_oldest_running_seconds{job="claimlock", instance="b:7421"}', values: '0x70 4260+60x9 0x9'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: ClaimlockLockStuck, exp_alerts: []}
+      - {eval_time: 60m, alertname: ClaimlockClaimStuck, exp_alerts: []}
+      - eval_time: 72m
+        alertname: ClaimlockLockStuck
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: critical}
+            exp_annotations:
+              summary: "A lock's holder has kept it for over 15 minutes, and others are waiting"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlocklockstuck
+      - eval_time: 70m30s
+        alertname: ClaimlockClaimStuck
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: critical}
+            exp_annotations:
+              summary: "A claim has been running for over an hour"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimstuck
+      - {eval_time: 83m, alertname: ClaimlockLockStuck, exp_alerts: []}
+      - {eval_time: 83m, alertname: ClaimlockClaimStuck, exp_alerts: []}
+
+  - name: a long queue that advances, and then a brief wait for a leader's lock
+    interval: 1m
+    input_series:
+      - {series: 'claimlock_lock_longest_wait_seconds{job="claimlock", instance="a:7421"}', values: '0+60x30 30 0x9'}
+      - {series: 'claimlock_lock_stalled_seconds{job="claimlock", instance="a:7421"}', values: '120x30 86400 0x9'}
+    promql_expr_test:
+      - {eval_time: 40m, expr: 'max_over_time(ALERTS{alertname="ClaimlockLockStuck", alertstate="firing"}[1h])', exp_samples: []}

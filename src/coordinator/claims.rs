@@ -93,6 +93,8 @@ impl Coordinator {
         if let Ok((ClaimOutcome::Claimed(claimed), _)) = &result {
             self.holders.insert(name);
             trace::note_grant((&claim.id, &claim.token), claimed.fencing_token);
+            self.stuck
+                .granted(&claim.id, claimed.fencing_token, claimed.lease_left);
         }
         if let Ok((ClaimOutcome::Replay(replay), _)) = &result {
             trace::note_holders(&[Holder::new(replay.origin.clone(), String::new())]);
@@ -119,6 +121,7 @@ impl Coordinator {
         } else {
             self.claims.renew_claim(&renewal, None, limit).await
         };
+        self.stuck.renewed(&renewal.id, &result);
         report.end_for((&renewal.id, &renewal.token), result.as_ref());
         result
     }
@@ -150,11 +153,11 @@ impl Coordinator {
             self.holders
                 .remove(grant_name(&completion.id, &completion.token));
         }
-        if let Ok(CompleteOutcome::Completed {
-            by_receipt: true, ..
-        }) = result
-        {
-            self.quotas.charge(&completion.id.tenant);
+        if let Ok(CompleteOutcome::Completed { by_receipt, .. }) = result {
+            self.stuck.ended(&completion.id);
+            if by_receipt {
+                self.quotas.charge(&completion.id.tenant);
+            }
         }
         result
     }

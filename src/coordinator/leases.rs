@@ -14,6 +14,7 @@ use super::claim_store::ClaimStore;
 use super::cleanup::Cleanups;
 use super::quotas::{self, Quotas};
 use super::report::{Report, Subject, trace_loss};
+use super::stuck::StuckHolders;
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::store::{LockStore, StreamRequest};
 use claimlock_common::trace::Call;
@@ -303,6 +304,7 @@ impl Coordinator {
                 self.quotas.clone(),
             ),
             streams: self.streams.clone(),
+            stuck: self.stuck.clone(),
             cleanups: self.cleanups.clone(),
             _shutdown_guard: self.cleanups.shutdown_guard(),
         }
@@ -314,6 +316,7 @@ impl Coordinator {
 pub(crate) struct LeaseStream {
     stream: Arc<Stream>,
     streams: Streams,
+    stuck: StuckHolders,
     cleanups: Cleanups,
     /// Delays shutdown until the stream has scheduled its cleanup.
     _shutdown_guard: TaskTrackerToken,
@@ -336,7 +339,7 @@ impl LeaseStream {
         received: Instant,
         limit: Instant,
     ) -> impl Future<Output = Result<RenewOutcome, Failure>> + Send + use<> {
-        let stream = self.stream.clone();
+        let (stream, stuck) = (self.stream.clone(), self.stuck.clone());
         let (name, request) = stream.record_request(&message, received);
         let stamp_passed_at = stream.table().stamps_passed_at;
         async move {
@@ -363,6 +366,9 @@ impl LeaseStream {
             // Clients usually release a lease before detaching it, so do not report that as a loss.
             if matches!(message, KeepAlive::Renew { .. }) {
                 report.end(result.as_ref());
+                if let LeaseName::Claim(id, _) = &name {
+                    stuck.renewed(id, &result);
+                }
             }
             result
         }

@@ -125,11 +125,11 @@ impl Coordinator {
     }
 }
 
-fn grant_name<'a>(id: &'a LockId, token: &'a LockToken) -> GrantName<'a> {
+pub(super) fn grant_name<'a>(id: &'a LockId, token: &'a LockToken) -> GrantName<'a> {
     [id.tenant.as_str(), id.resource.as_str(), token.as_str()]
 }
 
-fn is_new_grant(outcome: &AcquireOutcome) -> bool {
+pub(super) fn is_new_grant(outcome: &AcquireOutcome) -> bool {
     matches!(outcome, AcquireOutcome::Acquired(acquired) if !acquired.already_held)
 }
 
@@ -205,6 +205,10 @@ impl Acquisition {
                     trace::note_wait(started, new.held.queue_length.saturating_sub(1));
                     if poller.is_none() && new.try_after.is_none() {
                         poller = poll_holders(&self.locks, &self.request.id);
+                    }
+                    if self.request.monitor_wait {
+                        let earlier = self.earlier_wait.get().copied().unwrap_or_default();
+                        waiting.monitor(started.checked_sub(earlier).unwrap_or(started));
                     }
                     waiting.set_queued(new.ticket, new.try_after);
                     position = Some(new);

@@ -8,6 +8,7 @@ use claimlock_common::trace::Call;
 use claimlock_domain::lock::{AcquireLock, LockMode};
 use claimlock_domain::name::LockId;
 use claimlock_domain::token::{LockToken, Nonce};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -151,6 +152,8 @@ struct State {
     ticket: Option<i64>,
     try_at: Option<Instant>,
     is_superseded: bool,
+    /// When a monitored wait began.
+    monitored_since: Option<Instant>,
 }
 
 impl QueueEntry {
@@ -240,6 +243,19 @@ impl Queue {
                 entry.supersede();
             }
         });
+    }
+
+    /// Up to `most` locks that have a monitored wait, each with the age of its longest, longest first.
+    pub(super) fn longest_monitored_waits(&self, most: usize) -> Vec<(Duration, LockId)> {
+        let resources = self.resources();
+        let mut waits = Vec::from_iter(resources.iter().filter_map(|(id, resource)| {
+            let entries = resource.queued.values();
+            let since = entries.filter_map(|entry| entry.state().monitored_since);
+            Some((since.min()?.elapsed(), id))
+        }));
+        waits.sort_unstable_by_key(|(age, _)| Reverse(*age));
+        waits.truncate(most);
+        Vec::from_iter(waits.into_iter().map(|(age, id)| (age, id.clone())))
     }
 
     /// Sends heartbeats immediately, because wake-ups may have been lost.
@@ -351,6 +367,11 @@ impl WaitHandle {
         if let Some(after) = try_after {
             self.try_after(after);
         }
+    }
+
+    /// Counts the wait, which began at `since`, in [`Queue::longest_monitored_waits`].
+    pub(super) fn monitor(&self, since: Instant) {
+        self.entry.state().monitored_since = Some(since);
     }
 
     /// Schedules another attempt.

@@ -11,6 +11,7 @@ pub(super) mod server;
 pub(super) mod steps;
 pub(super) mod store;
 pub(super) mod store_ids;
+pub(super) mod stuck;
 pub(super) mod topology;
 pub(super) mod uncertain;
 

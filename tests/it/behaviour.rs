@@ -12,6 +12,7 @@ mod pipeline;
 mod quotas;
 mod races;
 mod responses;
+mod stuck;
 mod tenants;
 mod uncertain;
 mod validation;

@@ -8,3 +8,4 @@ mod links;
 mod observability;
 mod personal_data;
 mod readme;
+mod stuck_holder;

@@ -1,6 +1,7 @@
 //! Lock requests and outcomes.
 
 use super::duration::{HoldAtLeast, LockDelay, LockLease, LockWait};
+use super::failure::{Failure, InvalidValue};
 use super::loss::LossReason;
 use super::name::{Holder, LockId, OperatorReason, Prefix};
 use super::page::Position;
@@ -50,6 +51,8 @@ pub struct AcquireLock {
     pub is_delay_default: bool,
     /// Maximum time to wait in the FIFO queue.
     pub wait: LockWait,
+    /// Whether a long wait indicates a stuck holder. False for a standby or a throttle.
+    pub monitor_wait: bool,
 }
 
 /// Renews a lock.
@@ -74,7 +77,30 @@ pub struct ReleaseLock {
     pub token: LockToken,
 }
 
-/// The outcome of [`AcquireLock`].
+/// Moves a held lock to a new token.
+#[derive(Clone, Debug)]
+pub struct TransferLock {
+    /// The lock's name.
+    pub id: LockId,
+    /// The token that holds the lock.
+    pub from: LockToken,
+    /// Identifies the new grant.
+    pub token: LockToken,
+    /// Human-readable name of the new holder.
+    pub holder: Holder,
+    /// New lease duration, counted from now; `None` reuses the acquisition's.
+    pub lease: Option<LockLease>,
+}
+
+impl TransferLock {
+    /// The error for a new token that already holds the lock, or waits for it.
+    pub fn token_in_use() -> Failure {
+        let message = "lock_token must be new: it already holds or is waiting for the lock";
+        Failure::field("lock_token", InvalidValue::invalid(message))
+    }
+}
+
+/// The outcome of [`AcquireLock`] or [`TransferLock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcquireOutcome {
     /// The token holds the lock.

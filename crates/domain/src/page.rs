@@ -5,6 +5,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
+/// Asks `ListClaims` or `ListLocks` for only the claim or lock whose age the instance reports in its
+/// metrics, which takes no scan. No position is encoded as this.
+pub const OLDEST_PAGE_TOKEN: &str = "oldest";
+
 const VERSION: u8 = 1;
 /// Several times what a page and a scan step can leave over. A decoded name takes at least 24 bytes.
 const MAX_FOUND: usize = 16_384;

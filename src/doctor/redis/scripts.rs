@@ -231,6 +231,7 @@ async fn exercise_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<
         lock_delay: LockDelay::parse(none).expect("valid duration"),
         is_delay_default: false,
         wait: LockWait::parse(none).expect("valid duration"),
+        monitor_wait: false,
     };
     expected(
         "acquire",

@@ -5,6 +5,9 @@ use super::{eventually, saw};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+pub const STALLED_LOCK: &str = "claimlock_lock_stalled_seconds";
+pub const OLDEST_CLAIM: &str = "claimlock_claim_oldest_running_seconds";
+
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scrape {
     pub text: String,
@@ -26,6 +29,12 @@ impl Scrape {
             scrape.text.contains(&line).then_some(())
         })
         .await;
+    }
+
+    /// The first scrape in which a series is not zero.
+    pub async fn nonzero(service: &Service, series: &str) -> Self {
+        let scrape = async || Some(Self::of(service).await).filter(|it| it.value(series) > 0.0);
+        eventually(series, scrape).await
     }
 
     pub async fn at(http: SocketAddr) -> Self {
