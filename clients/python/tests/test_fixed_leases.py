@@ -16,7 +16,7 @@ pytest.importorskip("celery")
 
 from celery import Celery
 
-from claimlock import Claimlock, LeaseLost, LockHeld, LockRequest, LossReason, locked
+from claimlock import Claimlock, Invalid, LeaseLost, LockHeld, LockRequest, LossReason, locked
 from claimlock._core.util.deferred import resolve
 from claimlock.celery import current_lock, locked_task
 
@@ -103,6 +103,37 @@ def test_block_leaves_the_lock(claimlock_service, claimlock_client, client, name
     if action == "hand_over":
         asyncio.run(adopt(ticket))
         assert not is_held(claimlock_service, name)
+
+
+def test_undelivered_adoption_goes_back_to_the_ticket(claimlock_client, name):
+    ticket = claimlock_client.lock(name, holder="web", lease=60, renew=False).hand_over()
+
+    async def main():
+        adopting = asyncio.ensure_future(claimlock_client.as_async().adopt_lock(ticket, holder="worker"))
+        await asyncio.sleep(0)
+        # The blocked loop keeps the grant from its task, although the native client has it.
+        eventually(lambda: claimlock_client.leader(name).holder == "worker")
+        adopting.cancel()
+        await asyncio.wait([adopting])
+        assert adopting.cancelled()
+
+    asyncio.run(main())
+    eventually(lambda: claimlock_client.leader(name).holder == "web")
+    claimlock_client.adopt_lock(ticket).release()
+
+
+def test_bad_adoption_leaves_the_ticket(client, claimlock_client, name):
+    giver = claimlock_client.lock(name, lease=60, renew=False)
+    ticket = giver.hand_over()
+    for options in {"lease": 0}, {"lease": -1}, {"holder": "x" * 256}:
+        with pytest.raises(Invalid, match=next(iter(options))):
+            call(client.adopt_lock(ticket, **options))
+    with pytest.raises(ValueError, match="NaN"):
+        call(client.adopt_lock(ticket, lease=float("nan")))
+    with pytest.raises(ValueError, match="malformed") as raised:
+        call(client.adopt_lock(ticket + "\ud800"))
+    assert giver.token not in repr(raised.value)
+    claimlock_client.adopt_lock(ticket).release()
 
 
 @pytest.mark.parametrize("kind", ["function", "coroutine", "task"])

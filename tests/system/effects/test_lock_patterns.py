@@ -1,6 +1,7 @@
 """Runs the lock examples of the migration guide."""
 
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -9,12 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import Event
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
-from support import code_blocks, free_port, until
+from celery import Celery
+from support import ROOT, code_blocks, free_port, until
 
-from claimlock import CallFailed, InFlight, LeaseLost, LockHeld, LossReason
+from claimlock import CallFailed, InFlight, LeaseLost, LockHeld, Loss, LossReason
+from claimlock.celery import idempotent_task
 from claimlock.testing import Proxy
 
 EXAMPLES = "\n".join(code_blocks("guides/migrate-from-redis-code.md", "python"))
@@ -171,9 +174,9 @@ def test_worker_crashed_after_adopting(load, database_url, has_sent):
 
 
 @pytest.mark.parametrize("fault", ["cut", "hold_replies"])
-def test_outage_during_adoption(load, shop, monkeypatch, fault):
+def test_outage_during_adoption(load, shop, fault):
     message = request_export(load())
-    with Proxy(shop.server.endpoint) as proxy:
+    with Proxy(shop.server.grpc_addr) as proxy:
         worker = load(("client = Claimlock()", "client = Claimlock(call_timeout=2)"), endpoint=proxy.endpoint)
         worker.export.return_value, adopt_lock = "exported", worker.client.adopt_lock
 
@@ -184,12 +187,26 @@ def test_outage_during_adoption(load, shop, monkeypatch, fault):
             finally:
                 proxy.pass_on()
 
-        with monkeypatch.context() as patch, pytest.raises(CallFailed):
-            patch.setattr(worker.client, "adopt_lock", adopt_in_outage)
+        with patch.object(worker.client, "adopt_lock", adopt_in_outage), pytest.raises(CallFailed):
             worker.run_export(message)
         assert worker.request_export(7) == "already running"
         assert deliver(worker, message) == "exported"
     worker.export.assert_called_once()
+
+
+def test_celery_options_retry_a_failed_adoption(load):
+    page = (ROOT / "clients/python/docs/tasks.md").read_text()
+    options = eval("dict({})".format(*re.findall(r"`(acks_late=True, .*?)`", page)))
+    worker, errors = load(), [LockHeld("held"), LeaseLost("lost", loss=Loss(LossReason.ADOPTED, ""))] * 3
+
+    @Celery(set_as_current=False).task(shared=False, **options)
+    @idempotent_task(scope="exports", on_lease_over="take_over", client=worker.client)
+    def task():
+        if errors:
+            raise errors.pop()
+        return "exported"
+
+    assert task.apply().get() == "exported"
 
 
 @pytest.mark.parametrize("items", [[], ["a", "a"], ["thé", *range(64)]], ids=["empty", "repeated", "large"])

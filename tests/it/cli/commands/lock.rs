@@ -1,6 +1,9 @@
 //! `claimlock lock`.
 
 use super::*;
+use crate::support::leases::long_lock;
+use crate::support::metrics::{STALLED_LOCK, Scrape};
+use crate::support::service::patient;
 
 #[tokio::test]
 async fn job_gets_increasing_fencing_tokens() {
@@ -31,6 +34,25 @@ async fn held_lock_fails_skips_or_waits() {
     assert!(!sh.exists("ran"));
     f.call(release("nightly", "a")).await.released();
     assert_eq!(waiter.wait().await, RunOutput::printing(0, "got\n"));
+}
+
+#[tokio::test]
+async fn waits_of_standbys_and_candidates_are_not_monitored() {
+    let (f, sh) = setup().await;
+    f.call(long_lock("r", "a")).await.acquired();
+    let _standbys = [
+        "lock r --wait 1h --standby -- true",
+        "lock r --also a --wait 1h --standby -- true",
+        "lead r -- true",
+    ]
+    .map(|line| sh.start(line, &[]));
+    Scrape::wait_for(&f.service, "claimlock_waiters", 3).await;
+    let control = f.serve(patient()).await;
+    let other = shell(control.grpc);
+    let _waiter = other.start("lock r --wait 1h -- true", &[]);
+    let is_stalled = async || (Scrape::of(&control).await.value(STALLED_LOCK) > 2.0).then_some(());
+    eventually("a stalled lock", is_stalled).await;
+    Scrape::wait_for(&f.service, STALLED_LOCK, 0).await;
 }
 
 #[tokio::test]
