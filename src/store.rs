@@ -36,6 +36,7 @@ mod scan;
 mod scripts;
 pub(crate) mod sharding;
 pub(crate) mod topology;
+mod transfer;
 mod uncertain;
 mod wakeups;
 pub(crate) mod warnings;

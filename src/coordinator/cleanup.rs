@@ -8,7 +8,7 @@ use claimlock_common::trace;
 use claimlock_domain::claim::Claim;
 use claimlock_domain::failure::{Cause, Failure};
 use claimlock_domain::lease::LeaseName;
-use claimlock_domain::lock::AcquireLock;
+use claimlock_domain::lock::{AcquireLock, TransferLock};
 use claimlock_domain::name::ClaimId;
 use claimlock_domain::record::Record;
 use claimlock_domain::token::Nonce;
@@ -74,6 +74,7 @@ pub(super) enum UndoTarget {
     Claim(Arc<Claim>),
     /// Includes a waiter's heartbeat lock, because an in-flight heartbeat could requeue it.
     Lock(Arc<AcquireLock>, Option<HeartbeatLock>),
+    Transfer(Arc<TransferLock>),
 }
 
 /// Tracks pending cleanups. Cloned for every request, so cloning must be cheap.
@@ -337,6 +338,10 @@ impl Undo {
                     .claims
                     .undo_claim(&claim.id, &claim.token, &self.nonce, limit)
                     .await
+            }
+            UndoTarget::Transfer(request) => {
+                let nonce = Some(&self.nonce);
+                cleanups.locks.undo_transfer(request, nonce, limit).await
             }
             UndoTarget::Lock(request, heartbeat) => {
                 if let Some(heartbeat) = heartbeat {

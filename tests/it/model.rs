@@ -137,6 +137,7 @@ impl Run {
             }
             Outcome::Released(released) => round_up(&mut released.free_in),
             Outcome::Mismatch { .. } | Outcome::Abandoned | Outcome::Lost(_) => {}
+            Outcome::RolledBack => unreachable!("the model has no transfers"),
         }
     }
 

@@ -15,17 +15,20 @@ pub enum LossReason {
     Completed,
     /// The lock's lease expired.
     LeaseOver,
+    /// The lock was transferred to another token.
+    Adopted,
 }
 
 impl LossReason {
     /// All reasons, in discriminant order.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::NotFound,
         Self::TakenOver,
         Self::Released,
         Self::Forced,
         Self::Completed,
         Self::LeaseOver,
+        Self::Adopted,
     ];
 
     /// Parses a reason returned by a script.
@@ -43,6 +46,7 @@ impl LossReason {
             Self::Forced => "forced",
             Self::Completed => "completed",
             Self::LeaseOver => "lease_over",
+            Self::Adopted => "adopted",
         }
     }
 }

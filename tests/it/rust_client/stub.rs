@@ -114,6 +114,10 @@ impl CoordinationService for Handler {
         Err(Status::unimplemented(""))
     }
 
+    async fn transfer_lock(&self, _: Request<TransferLockRequest>) -> Reply<TransferLockResponse> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn acquire_lock(&self, call: Request<AcquireLockRequest>) -> Reply<AcquireLockResponse> {
         if self.0.acquisitions.fetch_add(1, Relaxed) > 0 && self.0.grants_once {
             return Err(Status::permission_denied(""));

@@ -27,6 +27,7 @@ pub enum Outcome {
     Acquired(LockAcquired),
     Held(LockHeld),
     Released(Released),
+    RolledBack,
     Lost(LossReason),
 }
 
@@ -223,5 +224,9 @@ requests! {
     }
     ReleaseLockRequest, release_lock, ReleaseLockResponse, release_lock_response {
         Released(released) => Self::Released(released),
+    }
+    TransferLockRequest, transfer_lock, TransferLockResponse, transfer_lock_response {
+        Acquired(acquired) => Self::Acquired(acquired),
+        RolledBack(_) => Self::RolledBack,
     }
 }

@@ -93,6 +93,23 @@ pub fn renew_lock(resource: &str, name: &str) -> RenewLockRequest {
     }
 }
 
+pub fn transfer(resource: &str, from: &str, name: &str) -> TransferLockRequest {
+    TransferLockRequest {
+        resource: resource.to_owned(),
+        from_lock_token: token(from),
+        lock_token: token(name),
+        holder: format!("holder {name}"),
+        ..TransferLockRequest::default()
+    }
+}
+
+pub fn roll_back(resource: &str, from: &str, name: &str) -> TransferLockRequest {
+    TransferLockRequest {
+        roll_back: true,
+        ..transfer(resource, from, name)
+    }
+}
+
 pub fn release(resource: &str, name: &str) -> ReleaseLockRequest {
     ReleaseLockRequest {
         resource: resource.to_owned(),
