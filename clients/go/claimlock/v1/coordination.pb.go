@@ -1768,9 +1768,8 @@ type AcquireLockRequest struct {
 	// The lock delay if lock_delay is unset, for a library's default. On a lock quorum, it is reduced
 	// to fit the maximum lease, where lock_delay would be rejected. Default 0; at most 60 s.
 	DefaultLockDelay *durationpb.Duration `protobuf:"bytes,11,opt,name=default_lock_delay,json=defaultLockDelay,proto3" json:"default_lock_delay,omitempty"`
-	// Counts this wait in the metric of the longest wait, which alerts on a stuck holder. Leave it
-	// unset if a long wait is normal, as it is for a standby or a throttle. It is ignored if
-	// hold_at_least is set.
+	// Counts this wait in the metrics that reveal a stuck holder. Leave it unset if a long wait is
+	// normal, as it is for a standby or a throttle. It is ignored if hold_at_least is set.
 	MonitorWait   *bool `protobuf:"varint,12,opt,name=monitor_wait,json=monitorWait,proto3,oneof" json:"monitor_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

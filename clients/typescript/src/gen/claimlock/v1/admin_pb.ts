@@ -219,6 +219,8 @@ export type ListClaimsRequest = Message<"claimlock.v1.ListClaimsRequest"> & {
   pageSize: number;
 
   /**
+   * The token "oldest" returns only the claim whose age this instance reports in its metrics.
+   *
    * @generated from field: string page_token = 6;
    */
   pageToken: string;
@@ -825,6 +827,8 @@ export type ListLocksRequest = Message<"claimlock.v1.ListLocksRequest"> & {
   pageSize: number;
 
   /**
+   * The token "oldest" returns only the stalled lock that this instance reports in its metrics.
+   *
    * @generated from field: string page_token = 5;
    */
   pageToken: string;

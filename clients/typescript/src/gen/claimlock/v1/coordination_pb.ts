@@ -842,9 +842,8 @@ export type AcquireLockRequest = Message<"claimlock.v1.AcquireLockRequest"> & {
   defaultLockDelay?: Duration | undefined;
 
   /**
-   * Counts this wait in the metric of the longest wait, which alerts on a stuck holder. Leave it
-   * unset if a long wait is normal, as it is for a standby or a throttle. It is ignored if
-   * hold_at_least is set.
+   * Counts this wait in the metrics that reveal a stuck holder. Leave it unset if a long wait is
+   * normal, as it is for a standby or a throttle. It is ignored if hold_at_least is set.
    *
    * @generated from field: optional bool monitor_wait = 12;
    */
