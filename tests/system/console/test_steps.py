@@ -1,13 +1,15 @@
-"""Resolves the incident of tests/system/effects in Chromium. The screenshots go to target/screenshots."""
+"""Resolves the incident of tests/system/effects in Chromium."""
 
 import json
 import shutil
 import subprocess
+from functools import partial
+from urllib.parse import urlsplit
 
+import browser
 from database import Postgres
 from incident import Incident
 from playwright.sync_api import expect, sync_playwright
-from support import ROOT
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 
@@ -23,33 +25,34 @@ def test_incident():
         incident.stage(postgres)
         page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
 
-        def see(text, name):
-            expect(page.locator("main")).to_contain_text(text, timeout=30_000)
-            page.wait_for_load_state()
-            assert page.evaluate("[document.images.length, document.body.scrollWidth]") == [0, 1280]
-            page.screenshot(path=ROOT / f"target/screenshots/{name}.png")
-
-        def click(button):
-            with page.expect_navigation():
-                page.get_by_role("button", name=button).click()
+        see, click = partial(browser.see, page), partial(browser.click, page)
 
         def search(references):
             page.goto(home + "steps")
             page.get_by_label("reference on a charge").fill(" ".join(references))
             click("Search")
 
-        def confirm(count, name):
+        def preview(count, name):
             page.get_by_label("Reason").fill("outage 7")
             see("Reason", f"{name}-form")
             click("Preview")
             see(f"applies to {count} of {count}", f"{name}-preview")
+
+        def confirm(count, name):
+            preview(count, name)
             click("Confirm")
             see(f"Applied to {count} of {count}", f"{name}-done")
 
         def record(charges):
             click("Record result")
-            for charge in charges:
-                page.get_by_label(f"Result of {charge['reference']}").fill(json.dumps(charge | {"note": HOSTILE}))
+            results = {charge["reference"]: json.dumps(charge | {"note": HOSTILE}) for charge in charges}
+            for reference, result in results.items():
+                page.get_by_label(f"Result of {reference}").fill(result)
+            for go_back in [page.go_back, page.get_by_role("link", name="Edit").click]:
+                preview(len(charges), "record")
+                go_back()
+                for reference, result in results.items():
+                    expect(page.get_by_label(f"Result of {reference}")).to_have_value(result)
             confirm(len(charges), f"record-{len(charges)}")
 
         environment = incident.terminal.environment
@@ -85,15 +88,33 @@ def test_incident():
         claim = page.url
         click("Resume now")
         confirm(1, "resume")
-        page.goto(claim)
+
+        # The reply to COMMIT is lost.
+        url = urlsplit(environment["CLAIMLOCK_STEPS_DATABASE_URL"])
+        proxy = incident.enter_context(browser.LossyProxy(f"127.0.0.1:{url.port}"))
+        url = url._replace(netloc=f"{url.username}@{proxy.addr}").geturl()
+        page.goto(claim.replace(home, start_console(incident, environment | {"CLAIMLOCK_STEPS_DATABASE_URL": url})))
+        click("Resume now")
+        preview(1, "resume")
+        resumes = "SELECT count(*) FROM claimlock_audit WHERE action = %s"
+        with proxy.losing_reply(b"COMMIT\0", lambda: incident.column(resumes, "resume") == [2]):
+            click("Confirm")
+        see("The result is unknown for 1 of 1", "unknown")
+
+        # A call stands for its function.
+        page.set_viewport_size(browser.PHONE)
+        search([late["reference"]])
+        page.get_by_text("Select all").click()
         click("End")
+        expect(page.get_by_label("Result of")).to_be_in_viewport(ratio=1)
+        page.get_by_label("Result of").fill("null")
+        preview(1, "end")
+        see("the function ends here")
+        assert page.locator(".scroll").evaluate("it => it.scrollWidth == it.clientWidth")
         stale_form = page.url
         page.goto(claim)
         record([late])
         page.goto(stale_form)
-        page.get_by_label("Result of").fill("null")
-        page.get_by_label("Reason").fill("refund")
-        click("Preview")
         see("it has changed since it was read", "stale")
         incident.assert_resolved()
 

@@ -17,9 +17,7 @@ pub(crate) enum ChangeError {
     #[error("the change may have been applied, so check before you repeat it: {0}")]
     NoResponse(Box<Failure>),
     /// The first attempt may be what changed it.
-    #[error(
-        "the change may have been applied by an attempt that got no result; a retry found that {0}"
-    )]
+    #[error("the change may have been applied by an attempt that got no result; on the retry, {0}")]
     ChangedBeforeRetry(String),
 }
 

@@ -145,7 +145,7 @@ impl Form<'_> {
                     (completion)
                     @if action == Action::Extend { (input("time", "Keep for at least this long from now, such as 7d")) }
                     (input("reason", "Reason, for the audit log"))
-                    .bar { button.primary.danger[action.is_dangerous()] { "Confirm: " (action.name()) } button formaction="confirm" { "Show the CLI command" } a href=(context.back()) { "Cancel" } }
+                    .bar { button.primary.danger[action.is_dangerous()] { "Confirm: " (action.name()) } button formaction="confirm#command" { "Show the CLI command" } a href=(context.back()) { "Cancel" } }
                 }
                 (self.commands(&previews))
             }
@@ -198,14 +198,14 @@ impl Form<'_> {
                 tr { td { (view::name(self.noun(), item)) } td { span class={ "badge " (class) } { (label) } " " (text(&detail)) } }
             }
         };
-        html! { .card { (view::table(&["Name", "Status"], &rows)) } }
+        html! { .card.stacked { (view::table(&["Name", "Status"], &rows)) } }
     }
 
     /// Empty until the form is complete, so that no command lacks what the operator types.
     fn commands(&self, results: &[ItemResult]) -> Markup {
         html! {
             @if let Ok(resolution) = self.resolution() {
-                details.card open[self.items.len() == 1 || self.context.page == "confirm"] {
+                details.card id="command" open[self.items.len() == 1 || self.context.page == "confirm"] {
                     summary { "Equivalent CLI command" }
                     @for (item, result) in self.items.iter().zip(results) {
                         @if result.is_ok() { pre { (command::equivalent(self.context, self.action, resolution.as_ref(), item)) } }

@@ -171,7 +171,7 @@ impl<'a> Form<'a> {
         Ok(html! {
             @if let Some(problem) = problem { p.notice.bad role="alert" { "Nothing was changed: " (text(problem)) "." } }
             p.notice.warn[is_dangerous(action)] { (caution(action)) }
-            form.card.fields method="post" action="confirm" {
+            form.card.fields.stacked method="post" action="confirm" {
                 (self.hidden(&Vec::from_iter(&self.changes)))
                 @if let Some(example) = examples.first() { div { small { "The application's result for another " (text(&found[0].entry.name)) } code { (text(&example.result)) } } }
                 (view::table(headings, &rows))
@@ -221,7 +221,7 @@ impl<'a> Form<'a> {
             } @else {
                 (view::summary(context, count, unknown, all))
             }
-            .card { (view::table(&["Reference", "Status"], &html! { @for (change, report) in &reports { (outcome(change, report)) } })) }
+            .card.stacked { (view::table(&["Reference", "Status"], &html! { @for (change, report) in &reports { (outcome(change, report)) } })) }
             @if is_dry_run && count > 0 {
                 form.bar method="post" action="apply" {
                     (self.hidden(&ready))

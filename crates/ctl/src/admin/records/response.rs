@@ -44,6 +44,6 @@ pub(crate) fn check(response: &StoredResponse) -> Result<(), String> {
     }
     let parsed = serde_json::from_slice::<&RawValue>(&response.body);
     parsed.map(drop).map_err(|error| {
-        format!("the body is not JSON, in which text needs quotes and no value is null: {error}")
+        format!("the body is not JSON: {error}; text needs quotes, and null stands for no value")
     })
 }
