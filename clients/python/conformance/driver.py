@@ -340,6 +340,10 @@ class Driver:
             return refused
         return {"outcome": "done", "replayed": done.replayed, "response": told(done.response)}
 
+    async def do_replayValue(self, command: Command) -> Answer:
+        done = await self.result(self.client.idempotent(request_of(command), functools.partial(self.work, command)))
+        return {"value": done.value}
+
     async def do_finish(self, command: Command) -> Answer:
         ordered = self.works.pop(command["of"], None)
         if ordered is None:

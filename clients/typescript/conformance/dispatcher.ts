@@ -92,6 +92,8 @@ export class Dispatcher {
         return this.#begin(command, signal);
       case "idempotent":
         return this.#idempotent(command, signal);
+      case "replayValue":
+        return { value: (await this.#client.idempotent(claimOf(command), () => "the work ran")).value };
       case "tryLock":
       case "lock":
         return this.#lock(command, signal);

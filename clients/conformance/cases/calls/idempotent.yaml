@@ -281,3 +281,23 @@
       with: {as: x, key: k, token: one-execution-0001}
       ok: {outcome: lost, reason: RELEASED}
     - noEvent: {of: x}
+
+# This is what the console and `claims resolve --value` store.
+- name: retry gets the value that an operator stored
+  steps:
+    - do: begin
+      with: {as: c, key: k, onLeaseOver: MARK_UNCERTAIN}
+      ok: {outcome: claimed, fencingToken: {$save: fence}}
+    - do: abandon
+      with: {of: c, effect: UNKNOWN}
+      ok: {outcome: abandoned}
+    - direct: ResolveClaim
+      with:
+        key: k
+        fencingToken: "${fence}"
+        reason: it was charged
+        complete: {headers: [{name: content-type, value: {$bytes: application/json}}], body: {$bytes: '{"id": "ch-é", "items": [true]}'}}
+      ok: {resolved: true}
+    - do: replayValue
+      with: {key: k, onLeaseOver: MARK_UNCERTAIN}
+      ok: {value: {id: ch-é, items: [true]}}

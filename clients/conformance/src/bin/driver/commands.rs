@@ -82,6 +82,7 @@ impl Driver {
             "call" => self.call(arguments).await,
             "begin" => self.begin(arguments).await,
             "idempotent" => self.idempotent(arguments).await,
+            "replayValue" => self.replay_value(arguments).await,
             "tryLock" | "lock" => self.lock(arguments).await,
             "adopt" => self.adopt(arguments).await,
             "withLock" => self.with_lock(arguments).await,
@@ -170,6 +171,16 @@ impl Driver {
             Ok(attempt) => Ok(attempt_json(attempt)),
             Err(failure) => Err(errors::failure(&failure)),
         }
+    }
+
+    async fn replay_value(&self, arguments: Arguments<'_>) -> Reply {
+        let (client, request) = (self.client(arguments), arguments.claim()?);
+        let work = async |_: &Claim| Err(claimlock_client::WorkError::no_effect(()));
+        let Ok(Idempotency::Done { response, .. }) = client.idempotent(&request, work).await else {
+            return Err(error("WORK", "the key is not completed"));
+        };
+        let value = serde_json::from_slice::<Value>(&response.unwrap_or_default().body);
+        Ok(json!({"value": value.ok()}))
     }
 
     async fn idempotent(&self, arguments: Arguments<'_>) -> Reply {

@@ -143,6 +143,10 @@ public final class Driver {
       case "idempotent" -> {
         return idempotent(command);
       }
+      case "replayValue" -> {
+        var result = client.idempotent(command.claimOptions(), Codec.TEXT, claim -> "null");
+        return Map.of("value", JsonParser.parseString(result.value()));
+      }
       case "tryLock", "lock", "adopt" -> {
         return lock(command);
       }
