@@ -57,7 +57,8 @@ def test_the_retry_of_a_function_gets_its_value(console):
                     charge(key)
 
         page = begin(console, "claim?name=fn-console", "Complete")
-        expect(page.get_by_label("HTTP status")).to_be_hidden()
+        for label in ["HTTP status", "Content type"]:
+            expect(page.get_by_label(label)).to_be_hidden()
         for typed, text in [("", "not JSON"), ("{'id': 7}", "not JSON"), ('{"id": 7}', "Applied to 1 of 1")]:
             page.get_by_label("Value, as JSON").fill(typed)
             see(page, "Reason", "complete-value")

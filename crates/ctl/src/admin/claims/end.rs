@@ -154,7 +154,7 @@ pub(crate) fn consequence(claim: &ClaimInfo) -> String {
     };
     let what = match claim.on_lease_over() {
         LeaseOverPolicy::TakeOver => "the next request runs the work again",
-        _ => "the claim is uncertain, and blocks its key until you run claims resolve",
+        _ => "the claim is uncertain, and blocks its key until you resolve it",
     };
     format!("the holder can complete the claim but not renew it; otherwise, {when}, {what}")
 }

@@ -32,7 +32,7 @@ pub(super) async fn fields(context: &Context<'_>, items: &[Item]) -> Markup {
                 // The HTML parser drops the first line break.
                 textarea name="body" rows="4" { "\n" (context.get("body")) }
             }
-            label { "Content type" input name="type" value=(context.all("type").next().unwrap_or(JSON)); }
+            label.for-http { "Content type" input name="type" value=(context.all("type").next().unwrap_or(JSON)); }
         } @else {
             p.for-value.muted { "Every retry gets null. To store another value, complete each claim from its own page." }
         }
@@ -48,16 +48,16 @@ pub(super) fn parse(context: &Context<'_>, count: usize) -> Result<StoredRespons
             "a selection takes only a status, or one user's response would be replayed to others";
         return Err(why.into());
     }
-    if count > 1 && is_value {
-        return Ok(response::value("null"));
+    if is_value {
+        let stored = response::value(if count > 1 { "null" } else { &body });
+        return response::check(&stored).map(|()| stored);
     }
     let status = match context.get("status").trim().parse() {
-        _ if is_value => 0,
         Ok(status @ 200..600) => status,
         _ => return Err("enter a status from 200 to 599".into()),
     };
     let content_type = context.get("type").trim();
-    let has_type = !content_type.is_empty() && (is_value || !body.is_empty());
+    let has_type = !content_type.is_empty() && !body.is_empty();
     let stored = StoredResponse {
         status,
         headers: Vec::from_iter(has_type.then(|| response::content_type(content_type))),
