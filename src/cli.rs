@@ -217,7 +217,14 @@ mod tests {
     }
 
     /// Per-invocation flags, which have no environment variable.
-    const NON_SETTING_FLAGS: [&str; 5] = ["acl", "help", "output", "over-http", "store-ids"];
+    const NON_SETTING_FLAGS: [&str; 6] = [
+        "acl",
+        "help",
+        "output",
+        "over-http",
+        "store-ids",
+        "stuck-after",
+    ];
 
     #[test]
     fn variables_match_their_flags() {

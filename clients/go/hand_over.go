@@ -27,7 +27,7 @@ var ticketPattern = regexp.MustCompile(`^lock1:([A-Za-z0-9._-]{0,64}):(exclusive
 // The ticket contains the lock's token, so do not log it.
 func (l *Lock) HandOver() (ticket string, err error) {
 	if !l.lease.fixed {
-		return "", invalidArgument("HandOver needs a lock with FixedLease")
+		return "", invalidArgument("HandOver needs a lock acquired with FixedLease, or adopted without Renew")
 	}
 	l.lease.client.mu.Lock()
 	defer l.lease.client.mu.Unlock()

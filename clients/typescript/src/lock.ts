@@ -318,7 +318,7 @@ export class AcquiredLock implements FixedLock {
 
   handOver(): string {
     if (!this.isFixed) {
-      throw invalid("renew", "only a lock acquired with renew: false can be handed over");
+      throw invalid("renew", "only a lock with renew: false can be handed over");
     }
     this.#renewer.throwIfNotHeld();
     this.#isHandedOver = true;

@@ -372,9 +372,10 @@ async fn v7_tickets_are_adopted() {
         let acquire = async || client.acquire(&Lock::new(name)).await.unwrap();
         assert!(matches!(acquire().await, Acquisition::Held(_)), "{name}");
         let lock = adopt(name).await.unwrap();
-        assert_eq!(saved["fencingToken"], lock.fencing_token().to_string());
-        assert_eq!(saved["ticket"], lock.hand_over().unwrap().unwrap());
-        adopt(name).await.unwrap().release().await.unwrap().unwrap();
+        let fencing_token = saved["fencingToken"].as_str().unwrap();
+        assert!(lock.fencing_token() > fencing_token.parse().unwrap());
+        assert!(adopt(name).await.is_err(), "a second adopter");
+        lock.release().await.unwrap().unwrap();
         assert!(
             matches!(acquire().await, Acquisition::Acquired(_)),
             "{name}"
