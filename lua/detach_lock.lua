@@ -5,7 +5,7 @@
 --   ARGV[4] token   ARGV[5] the stream   ARGV[6] when it was asked, microseconds
 -- Returns after {now,
 --   'renewed', lease_end, fence}: what is left, with nothing renewed; also where the lease is on another stream, or on none
---   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED
+--   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED, ADOPTED
 --   'late'}
 
 local token = ARGV[4]

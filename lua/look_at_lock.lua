@@ -5,7 +5,7 @@
 -- Returns after {now,
 --   'kept', lease_end}
 --   'elsewhere'}: the lease is on another stream, or on none
---   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED
+--   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED, ADOPTED
 --   'late'}
 
 local h, reason = holding(ARGV[4])

@@ -168,6 +168,7 @@ fn family_of(script: &str) -> &'static str {
     match script {
         "quorum_member" => "member",
         _ if script.starts_with("quorum_") => "quorum",
+        "undo_transfer" => "lock",
         _ if script.ends_with("_lock") || script.contains("_wait") => "lock",
         _ => "claim",
     }

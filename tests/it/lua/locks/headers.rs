@@ -22,7 +22,9 @@ async fn acquire_lock() {
         try b           => lost TAKEN_OVER
         force           => forced
         try c           => lost FORCED
-        try e           => acquired
+        try web         => acquired
+        transfer web e  => acquired
+        try web         => lost ADOPTED
         join f          => queued first of 1 for 100000 by [e]
         join g          => queued behind of 2
         join f          => queued first of 2
@@ -99,6 +101,41 @@ async fn undo_lock() {
 }
 
 #[tokio::test]
+async fn transfer_lock() {
+    let scenario = run("
+        transfer a b      => lost NOT_FOUND (no write)
+        try a             => acquired
+        join w            => queued
+        transfer a w      => in_use (no write)
+        release w         => lost
+        late transfer a b => late
+        sleep 99000
+        transfer a b      => acquired new for 100000 fence now
+        transfer a b      => acquired new for 100000
+        transfer a c      => lost ADOPTED (no write)
+        # The ticket gets the new lease, because its own has expired.
+        sleep 2000
+        late return a b   => late
+        return a b'       => kept
+        return a b        => undone
+        try c             => held 0 for 98000 by [a]
+        transfer a b      => acquired new
+        transfer a b'     => acquired again
+        return a b        => kept
+        cancel a b        => undone
+        transfer a b      => lost RELEASED
+        sleep 100000
+        transfer a c      => lost LEASE_OVER
+        try d             => acquired
+        transfer a c      => lost TAKEN_OVER
+        force             => forced
+        transfer d c      => lost FORCED")
+    .await;
+    scenario.assert_covers_header("transfer_lock");
+    scenario.assert_covers_header("undo_transfer");
+}
+
+#[tokio::test]
 async fn detach_lock() {
     run("
         detach a s.1 1      => lost NOT_FOUND
@@ -113,8 +150,10 @@ async fn detach_lock() {
         detach b s.1 1      => lost LEASE_OVER
         try c               => acquired
         detach b s.1 1      => lost TAKEN_OVER
+        transfer c d        => acquired
+        detach c s.1 1      => lost ADOPTED
         force               => forced
-        detach c s.1 1      => lost FORCED")
+        detach d s.1 1      => lost FORCED")
     .await
     .assert_covers_header("detach_lock");
 }
@@ -162,8 +201,10 @@ async fn look_at_lock() {
         check b s.1      => lost LEASE_OVER (no write)
         try c            => acquired
         check b s.1      => lost TAKEN_OVER (no write)
+        transfer c d     => acquired
+        check c s.1      => lost ADOPTED (no write)
         force            => forced
-        check c s.1      => lost FORCED (no write)")
+        check d s.1      => lost FORCED (no write)")
     .await
     .assert_covers_header("look_at_lock");
 }

@@ -11,6 +11,7 @@
 //! | `undo` CALL, `release` TOKEN, `force` \[TOKEN], `get` | the script of that name |
 //! | `renew`, `detach` TOKEN \[STREAM TIME] | the same |
 //! | `end`, `check` TOKEN STREAM | `end_lock`, `look_at_lock` |
+//! | `transfer`, `return` TOKEN CALL | `transfer_lock` from the token, and `undo_transfer`; `cancel` is the client's rollback |
 //! | `late` COMMAND | runs it after its deadline |
 //! | `sleep` MS, `clock` SECOND, `outage` on/off, `retention` MS | sets the conditions |
 //! | `flush`, `evict` SUFFIX, `eval` LUA | changes the lock's keys |
@@ -112,6 +113,16 @@ impl Scenario {
                 (HEARTBEAT, arguments)
             }
             ["undo", call] => (UNDO, strings(&[call.trim_end_matches('\''), call])),
+            ["transfer", from, call] => {
+                let token = call.trim_end_matches('\'');
+                let arguments = strings(&[from, token, call, token, "", ""]);
+                ("transfer_lock", arguments)
+            }
+            [verb @ ("return" | "cancel"), from, call] => {
+                let nonce = if verb == "return" { call } else { "" };
+                let arguments = strings(&[from, call.trim_end_matches('\''), nonce]);
+                ("undo_transfer", arguments)
+            }
             ["release", token] => (RELEASE, strings(&[token])),
             ["force"] => (FORCE, strings(&["0", "0", "0"])),
             ["force", token] => (FORCE, strings(&[&self.fences[token].to_string(), "0", "0"])),
