@@ -22,13 +22,13 @@ pub enum LossReason {
     Completed,
     /// The server reported that the lease expired.
     LeaseOver,
-    /// Another process has adopted the lock.
-    Adopted,
     /// The lease expired on the local clock because no renewal succeeded, or the connection of an
     /// `end_on_close` lease broke. The server has not confirmed the loss.
     NotRenewed,
     /// A reason that this client does not know.
     Unknown,
+    /// Another process has adopted the lock.
+    Adopted,
 }
 
 /// The loss of a claim or lock.
