@@ -32,6 +32,7 @@ for (const source of sources) {
 
 const told = await Promise.all(FAULTS.map(fault));
 const shown = told.map(({ title, told }) => `| ${[title, ...SIDES.map((side) => told[side])].join(" | ")} |`);
-const rows = page.split("\n").filter((line) => line.startsWith("| ") && !line.startsWith("| Scenario |"));
+const tables = page.split("\n\n").filter((block) => block.startsWith("| Scenario |"));
+const rows = tables.flatMap((table) => table.trimEnd().split("\n").slice(2));
 assert.deepEqual(rows, shown);
 console.log(`${quoted.length} quotations, and the outcomes of ${shown.length} faults`);
