@@ -1,4 +1,4 @@
-"""Private state whose change the client would not notice. docs/reference/client-contract.md lists every use."""
+"""Private state whose change the client would not notice. See docs/reference/client-contract.md."""
 
 import io
 from contextlib import AsyncExitStack

@@ -1,4 +1,4 @@
-/** Private state whose change the client would not notice. docs/reference/client-contract.md lists every use. */
+/** Private state whose change the client would not notice. See docs/reference/client-contract.md. */
 import assert from "node:assert/strict";
 import { IncomingMessage, ServerResponse } from "node:http";
 import { Socket } from "node:net";
