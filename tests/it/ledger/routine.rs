@@ -12,6 +12,8 @@ enum Step {
     Stop,
     RestartPostgres,
     RestartRedis,
+    /// A restart that is slow enough for the instance to notice.
+    RedisOutage,
     FlushRedis,
     Switchover,
     /// The next instance gets another, empty ledger.
@@ -27,11 +29,12 @@ const TOLERANT: Step = Deploy(&["--refuse-claims-after-data-loss=false"]);
 cases! { schedule:
     postgres_restart(&[DEFAULT, RestartPostgres], false),
     redis_restart(&[DEFAULT, RestartRedis], false),
+    switchover_after_redis_outage(&[DEFAULT, RedisOutage, Switchover], false),
     redis_flush(&[DEFAULT, FlushRedis], false),
     switchovers(&[DEFAULT, Switchover, Switchover], false),
     switchover_while_stopped(&[DEFAULT, Stop, Switchover, DEFAULT], false),
     added_ledger(&[DeployWithoutLedger, DEFAULT, Switchover], false),
-    upgrade(&[TOLERANT, RestartRedis, Switchover, DEFAULT, Switchover], false),
+    upgrade(&[TOLERANT, RedisOutage, Switchover, DEFAULT, Switchover], false),
     upgrade_with_unsettled_failover(&[TOLERANT, Stop, Switchover, DEFAULT], false),
     empty_ledger(&[DEFAULT, Stop, ReplaceLedger, DEFAULT], true),
     failover_without_redis(&[DEFAULT, Stop, KillRedis, Switchover, DEFAULT], true),
@@ -58,6 +61,11 @@ async fn schedule(steps: &[Step], refuses: bool) {
             Stop => server = None,
             RestartPostgres => pg.restart().await,
             RestartRedis => redis.restart().await,
+            RedisOutage => {
+                redis.kill();
+                server.as_ref().unwrap().redis_outage("").await;
+                redis.restart().await;
+            }
             FlushRedis => flush(&redis).await,
             Switchover => pg.fail_over_to(pg.standby().await).await,
             ReplaceLedger => (url, is_broken) = (pg.new_url().await, true),
@@ -72,16 +80,7 @@ async fn schedule(steps: &[Step], refuses: bool) {
             client.retry(complete(&key, "a", b"done")).await;
             client.assert_replay("0").await;
             if has_ledger {
-                // The row also looks settled before the instance has noticed a switchover, but names the old timeline.
-                let settled = "SELECT FROM claimlock.timeline WHERE failover IS NULL AND cache_marker IS NOT NULL \
-                    AND timeline_id = ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint";
-                // A switchover is routine only once the ledger knows the current Redis process.
-                let info = redis.list("INFO server").await.concat();
-                let run_id = &info.split_once("run_id:").unwrap().1[..40];
-                let is_current =
-                    format!("substr(sha256('{run_id}'), 1, 4) = substr(int8send(cache_marker), 5)");
-                let query = format!("{settled} AND ({is_current} OR NOT {keeps_marker})");
-                wait_for_row(&pg.connect("postgres").await, &query).await;
+                wait_until_settled(&pg, &redis, keeps_marker).await;
             }
         }
     }
@@ -96,4 +95,24 @@ async fn schedule(steps: &[Step], refuses: bool) {
     let doctor = format!("doctor --redis-url {} --ledger-url {url}", redis.url());
     let report = Shell::new(server.grpc).run(&doctor, &[]).await.stdout;
     assert_eq!(report.contains("FAIL  data loss:"), refuses, "{report}");
+}
+
+/// A switchover is routine only once the ledger's marker names the current Redis process, and is newer than any outage.
+async fn wait_until_settled(pg: &Postgres, redis: &RedisServer, keeps_marker: bool) {
+    let info = redis.list("INFO server").await.concat();
+    let run_id = &info.split_once("run_id:").unwrap().1[..40];
+    // The row also looks settled before the instance has noticed a switchover, but names the old timeline.
+    let query = format!(
+        "SELECT substr(sha256('{run_id}'), 1, 4) = substr(int8send(cache_marker), 5), ((cache_marker >> 32) + 1) << 32 \
+         FROM claimlock.timeline WHERE failover IS NULL AND cache_marker IS NOT NULL \
+         AND timeline_id = ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint"
+    );
+    let sql = pg.connect("postgres").await;
+    eventually("a current marker", async || {
+        let row = sql.query_opt(&query, &[]).await.unwrap()?;
+        let (names_process, next_base): (bool, i64) = (row.get(0), row.get(1));
+        let is_outdated: bool = redis.query(&format!("EXISTS cl:m:{next_base}")).await;
+        (!keeps_marker || (names_process && !is_outdated)).then_some(())
+    })
+    .await;
 }
