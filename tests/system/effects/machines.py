@@ -37,7 +37,8 @@ STUBS = {
             reload) kill -HUP "$(cat ../prometheus-pid)" ;;
             show) cat pid 2>/dev/null || true ;;
             is-active) ! flock --nonblock running true ;;
-            restart)
+            stop) kill -KILL "$(cat pid)"; rm pid ;;
+            start | restart)
                 [ ! -e pid ] || kill -KILL "$(cat pid)"
                 exec 9>running; flock 9
                 claimlock serve --strict --config etc/claimlock.toml --store-timeout 10s \

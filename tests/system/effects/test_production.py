@@ -3,9 +3,8 @@
 import json
 import os
 import re
-import signal
 import ssl
-import subprocess
+import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -15,103 +14,115 @@ import pytest
 from database import SCHEMA_1
 from incident import PAGES, TWENTY_MINUTES_PASS, block
 from machines import HOSTS, Site
-from shop import HTTP, UNPROTECTED
-from support import ROOT, free_port, until
+from shop import UNPROTECTED
+from support import ROOT, free_port, run, until
 
 PAGE = "production-checklist.md"
 APPLICATION = "env $(cat deployment/application/claimlock.env) "
+GO_IMPORTS = 'import ("context"; "fmt"; "log"; claimlock "github.com/claimlock/claimlock/clients/go")'
 
 
-@pytest.fixture(scope="module")
-def site():
+@contextmanager
+def deployed(init):
+    """Follows steps 1 to 3. Yields the site, and the output of install.sh."""
     # Pytest's directories are too long for a Unix socket.
     with tempfile.TemporaryDirectory() as directory, Site() as site:
         site.prepare(Path(directory))
         terminal = site.terminal
-        init = block(PAGE, "claimlock init").replace("init ", "init --port $PORT --http-port $HTTP_PORT ")
+        init = init.replace("init ", "init --port $PORT --http-port $HTTP_PORT ")
         terminal.run(re.sub("|".join(HOSTS), lambda name: HOSTS[name[0]], init))
         terminal.write("claimlock_1.deb", "contents")
-        assert terminal.run(block(PAGE, "install.sh")).count("ok    steps: shop") == 2
+        report = terminal.run(block(PAGE, "install.sh"))
         terminal.run("sed s/15s/1s/ deployment/prometheus/claimlock-job.yaml >> ../prometheus.yml")
         terminal.run(block(PAGE, "scp"))
+        yield site, report
+
+
+@pytest.fixture(scope="module")
+def site():
+    with deployed(block(PAGE, "database.sql")) as (site, report):
+        assert report.count("ok    steps: shop") == 2
         until(lambda: site.query("sum(claimlock_steps_check_ok) == 2"))
         yield site
 
 
-def test_ten_commands():
-    script = "".join(re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations" / PAGE).read_text(), re.DOTALL))
-    assert len(re.findall(r"(?<!\\)\n|&&|\|", script)) == 10
+@pytest.fixture(scope="module")
+def bare():
+    """The deployment without payments, which knows nothing of PostgreSQL."""
+    with deployed(block(PAGE, "claimlock init")) as (site, _):
+        assert "postgres" not in site.terminal.run("cat deployment/*/claimlock.toml")
+        yield site
 
 
-def fastapi(terminal):
-    terminal.write("app.py", block(PAGE, "import shop"))
-    terminal.write("shop.py", block(PAGE, "def find_charge"))
-    return block(PAGE, "uvicorn").strip() + " --timeout-worker-healthcheck 60"
+def variables(site):
+    lines = site.terminal.run("cat deployment/application/claimlock.env").split()
+    # The Java service takes a password only as a parameter.
+    url = site.database_url.replace(":s@", "@") + "?password=s"
+    return dict(line.split("=") for line in lines) | {"DATABASE_URL": url}
 
 
-def express(terminal):
-    client = ROOT / "clients/typescript"
-    terminal.run(f"mkdir -p node_modules/@claimlock; ln -sfn {client} node_modules/@claimlock/client")
-    terminal.run(f"ln -sf {client}/node_modules/express {client}/node_modules/pg node_modules")
-    terminal.write("app.mjs", block(PAGE, "import express").replace("8000", "process.env.APP_PORT"))
-    return "until APP_PORT=8000 node --env-file=deployment/application/claimlock.env app.mjs; do sleep 1; done"
+def test_smoke_test(bare):
+    run, script = bare.terminal.run, block(PAGE, "claimlock once").replace("date", "date +%N")
+    first, second = re.findall(r"^\d{9}$", run(script), re.MULTILINE)
+    assert first == second
+    # With --strict, a warning fails too.
+    run(APPLICATION + "claimlock doctor --strict")
+    for host in HOSTS.values():
+        run(f"ssh {host} claimlock doctor --strict --endpoint https://{host}:$PORT --config /etc/claimlock.toml")
+    until(lambda: bare.query("count(min_over_time(up[8s]) == 1 and count_over_time(up[8s]) > 5) == 2"))
+    # These include pending alerts. ClaimlockAbsent is one until the first scrape.
+    assert bare.query('ALERTS or last_over_time(ALERTS{alertname!="ClaimlockAbsent"}[1h])') == []
 
-
-@contextmanager
-def serving(terminal, script):
-    """Yields the application's port once it accepts requests."""
-    port = str(free_port())
-    command = ["sh", "-ec", script.replace("8000", port)]
-    with subprocess.Popen(command, cwd=terminal.directory, env=terminal.environment, start_new_session=True) as app:
-        try:
-            terminal.run(f"until curl -s http://127.0.0.1:{port}; do sleep 0.2; done")
-            yield port
-        finally:
-            os.killpg(app.pid, signal.SIGKILL)
-
-
-@pytest.mark.parametrize("application", [fastapi, express])
-def test_drill(site, key, application):
-    terminal, killed, stuck = site.terminal, f"{key}-1", f"{key}-2"
-    with serving(terminal, application(terminal)) as port:
-        url = f"http://127.0.0.1:{port}/checkout"
-        payments = block(PAGE, "curl").replace("8000", port).replace("drill", key)
-        # 52 is the exit code for an empty reply.
-        terminal.run("set +e;" + payments.replace("do ", f"do until curl -s {url}; do sleep 0.2; done; "), code=52)
-        until(lambda: site.query("claimlock_steps_unfinished_functions == 2"))
-        assert not site.pages() & PAGES
-        site.db.execute(TWENTY_MINUTES_PASS)
-        until(lambda: site.unfinished(killed, stuck) == {stuck})
-        until(lambda: site.query("max(claimlock_steps_pending_calls) == 1") and site.pages() >= PAGES)
-
-        listing, resolution = block(PAGE, "allow-retry").splitlines()
-        [reference] = set(re.findall("[0-9a-f]{32}", terminal.run(listing))) - {key}
-        in_flight = listing.replace("steps", "claims").replace("kind call", "state in-flight")
-        until(lambda: key not in terminal.run(in_flight))
-        terminal.run(resolution.replace("REFERENCE", f"{reference} --yes"))
-        until(lambda: not site.pages() & PAGES)
-        assert HTTP.post(url, json={"cents": 1}, headers={"Idempotency-Key": killed}).json() == {"order": 1}
-    assert terminal.run("cat charge-*; rm charge-*") == "1\n"
-    assert site.column("SELECT id FROM drill_orders") == [1]
-    site.db.execute("DROP TABLE drill_orders")
+    run("ssh 127.0.0.1 systemctl stop claimlock")
+    until(lambda: bare.query('ALERTS{alertname="ClaimlockDown", severity="critical"}'))
+    assert first in run(APPLICATION + script.splitlines()[-1])
+    run("ssh 127.0.0.1 systemctl start claimlock")
+    until(lambda: bare.query("ALERTS") == [])
 
 
 @pytest.mark.parametrize(
-    ("application", "stub", "literal"), [(fastapi, "shop.py", repr), (express, "app.mjs", json.dumps)]
+    ("text", "file", "command"),
+    [
+        ("with Claimlock", "app.py", [sys.executable]),
+        ("Claimlock.fromEnv", "app.mts", ["node"]),
+        ("claimlock.FromEnv", "app.go", ["go", "-C", ROOT / "clients/go", "run"]),
+    ],
+    ids=["python", "typescript", "go"],
 )
-@pytest.mark.parametrize("paid", [False, "no", 0])
-def test_a_charge_needs_a_boolean_paid(site, key, application, stub, literal, paid):
-    terminal, script = site.terminal, application(site.terminal)
-    terminal.write(stub, re.sub('(paid"?: )[Tt]rue', rf"\g<1>{literal(paid)}", (terminal.directory / stub).read_text()))
-    with serving(terminal, script) as port:
-        reply = HTTP.post(f"http://127.0.0.1:{port}/checkout", json={"cents": 3}, headers={"Idempotency-Key": key})
-    unfinished = site.unfinished(key)
-    site.db.execute("DELETE FROM claimlock_resumables; DROP TABLE IF EXISTS drill_orders")
-    assert terminal.run("cat charge-*; rm charge-*") == "3\n"
-    if paid is False:
-        assert (reply.json(), unfinished) == ({"declined": True}, set())
-    else:
-        assert (reply.is_success, unfinished) == (False, {key})
+def test_connect(bare, text, file, command):
+    terminal, code = bare.terminal, block(PAGE, text)
+    terminal.write(file, f"package main\n{GO_IMPORTS}\nfunc main() {{\n{code}}}" if file == "app.go" else code)
+    terminal.run(f"mkdir -p node_modules/@claimlock; ln -sfn {ROOT}/clients/typescript node_modules/@claimlock/client")
+    assert int(run(*command, terminal.directory / file, env=os.environ | variables(bare))) > 0
+
+
+@pytest.mark.parametrize("language", ["python", "typescript"])
+def test_drill(site, key, language):
+    terminal, killed, stuck = site.terminal, f"{key}-1", f"{key}-2"
+    worker = site.start_worker(language, **variables(site), RESUME_DELAY_MS="60000")
+    holds = [site.provider.hold(killed, "charged"), site.provider.hold(stuck, "sending")]
+    with ThreadPoolExecutor() as threads:
+        threads.map(lambda each: worker.post(each, runs=1), [killed, stuck])
+        until(lambda: all(hold.reached.is_set() for hold in holds))
+        worker.kill()
+    for hold in holds:
+        hold.release(504)
+    worker = site.start_worker(language, **variables(site))
+    until(lambda: site.query("claimlock_steps_unfinished_functions == 2"))
+    assert not site.pages() & PAGES
+    site.db.execute(TWENTY_MINUTES_PASS)
+    until(lambda: worker.resume() and site.unfinished(killed, stuck) == {stuck})
+    until(lambda: site.query("max(claimlock_steps_pending_calls) == 1") and site.pages() >= PAGES)
+
+    listing, resolution = block(PAGE, "allow-retry").splitlines()
+    [reference] = set(re.findall("[0-9a-f]{32}", terminal.run(listing))) - {key}
+    in_flight = listing.replace("steps", "claims").replace("kind call", "state in-flight")
+    until(lambda: key not in terminal.run(in_flight))
+    terminal.run(resolution.replace("REFERENCE", f"{reference} --yes"))
+    until(lambda: not site.pages() & PAGES)
+    assert worker.retry(killed, runs=1).json() == site.effects(killed)
+    assert [site.counts(each) for each in (killed, stuck)] == [(1, 1), (0, 0)]
+    worker.kill()
 
 
 @pytest.mark.parametrize(
@@ -142,7 +153,7 @@ def test_access(site):
     assert run(APPLICATION + "claimlock once job -- echo secret") == "secret\n"
     assert not any(b"secret" in site.primary.get(key) for key in site.primary.keys("cl:c:*"))
     run(APPLICATION + "env -u CLAIMLOCK_CREDENTIAL_FILE claimlock once job -- true", code=77)
-    forget = "claimlock claims resolve job --forget --yes --reason test"
+    forget = "claimlock claims resolve job --forget --yes --overwrite --reason test"
     run(APPLICATION + forget, code=77)
     run(f"set -a; . deployment/operator/claimlock.env; claimlock steps ls; {forget}")
 
@@ -151,10 +162,7 @@ def test_access(site):
     ("language", "loss"), [("python", "flush"), ("typescript", "flush"), ("go", "failover"), ("java", "failover")]
 )
 def test_redis_loses_its_data(site, key, language, loss):
-    variables = dict(line.split("=") for line in site.terminal.run("cat deployment/application/claimlock.env").split())
-    # The Java service takes a password only as a parameter.
-    variables["DATABASE_URL"] = site.database_url.replace(":s@", "@") + "?password=s"
-    first, second = (site.start_worker(language, **variables) for _ in range(2))
+    first, second = (site.start_worker(language, **variables(site)) for _ in range(2))
     if loss == "failover":
         replica = site.start_redis(free_port())
         replica.replicaof("127.0.0.1", site.redis_port)
