@@ -16,7 +16,7 @@ from packages import DIST, HERE, LICENSE, VERSION, run
 from support import attempt, code_blocks
 
 PAGE = "guides/test-your-application.md"
-_, PYTHON_CI, NODE_CI, ARCHIVE_CI, _ = code_blocks(PAGE, "sh")
+_, PYTHON_CI, NODE_CI, _, ARCHIVE_CI, _ = code_blocks(PAGE, "sh")
 TOOLS = ["dirname", "gzip", "mkdir", "node", "npm", "npx", "redis-server", "sed", "sh", "tar", "uname"]
 CLIENT, SERVER = (DIST / f"claimlock-{name}-{VERSION}.tgz" for name in ["client", "server"])
 
@@ -32,7 +32,8 @@ class Project:
         (self.tools / "python3").symlink_to(Path(sys.executable).resolve())
         (root / "ci").symlink_to(DIST)
         (root / "package.json").write_text("{}")
-        for name, code in zip(["conftest.py", "test_orders.py"], code_blocks(PAGE, "python"), strict=True):
+        # tests/system/docs runs the third block, which needs PostgreSQL.
+        for name, code in zip(["conftest.py", "test_orders.py"], code_blocks(PAGE, "python")[:2], strict=True):
             (root / name).write_text(code)
         (root / "orders.test.mjs").write_text(*code_blocks(PAGE, "js"))
 
