@@ -61,8 +61,12 @@ select_tests() { # path
         tests/it/*) rust "$(it "$(cut -d / -f 3 <<<"${1%.rs}")")" ;;
         README.md | docs/problems.md) before+=(clients) filters+=('test(/^python::test_(readme|http_rules)|^typescript::web_docs/)') ;;
         tests/system/site/*) before+=(python-lint) after+=(test-docs) ;;
+        tests/system/docs/test_common_jobs.py | tests/system/docs/myapp/* | */protect-an-endpoint.md | docs/guides/queue-consumers.md | \
+            docs/guides/run-on-one-node.md | docs/guides/hand-over-a-lock.md | docs/guides/throttle.md)
+            before+=(client-lint all-clients) filters+=('test(common_jobs) | test(python::checkout_manual)')
+            ;;
         *generated[-_]stubs* | docs/grpc.md | tests/system/stubs.py | tests/system/docs/*) before+=(python-lint clients other-needs) filters+=('test(generated_stubs)') ;;
-        docs/getting-started/* | docs/guides/queue-consumers.md) before+=(clients) filters+=('test(python::checkout_manual)') ;;
+        docs/getting-started/*) before+=(clients) filters+=('test(python::checkout_manual)') ;;
         docs/*) filters+=('kind(lib)' "$(it 'docs|cli::doctor|ledger::(backups|own_transaction_docs)|server::(redis_acl|tls)')") ;;
         *.md) ;;
         tests/robustness/*) before+=(go-lint test-needs test-binaries) after+=(history-tests) ;;

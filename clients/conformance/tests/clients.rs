@@ -178,7 +178,12 @@ fn across_languages() -> Vec<Trial> {
                 "pytest",
                 "-k",
                 "not realtime",
+                "--ignore=test_common_jobs.py",
             ]))
+        }),
+        Trial::test("languages::common_jobs", || {
+            let arguments = ["-m", "pytest", "test_common_jobs.py"];
+            run(command(PYTHON, "../tests/system/docs").args(arguments))
         }),
         Trial::test("languages::realtime_generated_stubs", || {
             run(command(PYTHON, "../tests/system/docs").args(["-m", "pytest", "-k", "realtime"]))

@@ -3,12 +3,11 @@
 import os
 import subprocess
 import sys
-from contextlib import contextmanager
 from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
-from support import code_blocks, free_port, until
+from support import code_blocks, daemon, free_port, run, until
 
 from claimlock import Claimlock, InFlight
 from claimlock.testing import find_binary
@@ -89,52 +88,13 @@ def test_fence(shop, key):
     assert shop.column("SELECT resource FROM claimlock_fences WHERE tenant = %s", key) == ["nightly-report"]
 
 
-@contextmanager
-def endpoint(root, after_charge=""):
-    """Serves the tutorial's application, and yields a function that runs the page's block with a given command."""
-    directory, port = root / "target/shop", str(free_port())
-    directory.mkdir(parents=True)
-    app, counter = code_blocks(ENDPOINT, "python")
-    app = app.replace('    return {"id"', counter + after_charge + '    return {"id"')
-    (directory / "app.py").write_text("import time\n" + app)
-
-    def run(command):
-        [script] = [block for block in code_blocks(ENDPOINT, "sh") if command in block]
-        script = script.replace(":8000", f":{port}")
-        script = script.replace("target/release/claimlock verify", f"{os.path.abspath(find_binary())} verify --yes")
-        return subprocess.run(["sh", "-ec", script], cwd=root, capture_output=True, text=True, timeout=120).stdout
-
-    with subprocess.Popen([sys.executable, "-m", "uvicorn", "app:app", "--port", port], cwd=directory) as server:
-        try:
-            yield run
-        finally:
-            server.kill()
-
-
-def test_endpoint(tmp_path):
-    with endpoint(tmp_path) as run:
-        assert "201 Created" in until(lambda: run("curl"))
-        assert "idempotency-replayed: true" in run("curl")
-        assert (tmp_path / "target/shop/charges.log").read_text() == "4200\n"
-        assert "Result: pass" in run("verify")
-
-
-def test_endpoint_fails_after_charge(tmp_path):
-    with endpoint(tmp_path, "    raise TimeoutError\n") as run:
-        assert "500 Internal" in until(lambda: run("curl"))
-        assert "problems/uncertain" in run("curl")
-        assert (tmp_path / "target/shop/charges.log").read_text() == "4200\n"
-
-
-@pytest.mark.parametrize(
-    ("result", "actions"), [("re_1", ["acknowledge", "acknowledge"]), (TimeoutError, ["postpone", "dead_letter"])]
-)
-def test_consumer(result, actions):
-    names = {"bank": Mock(**{"refund.side_effect": [result]})}
-    message = Mock(body={"refund_id": "refund-1", "order": "order-1", "cents": 4200})
-    exec(code_blocks("guides/queue-consumers.md", "python")[0], names)
-    with names["client"]:
-        for _ in actions:
-            names["handle"](message)
-    assert [call[0] for call in message.method_calls] == actions
-    names["bank"].refund.assert_called_once()
+def test_verify_endpoint(tmp_path):
+    [app], port = code_blocks(ENDPOINT, "python"), str(free_port())
+    app = "import time\n" + app.replace('    return {"id"', '    time.sleep(1)\n    return {"id"')
+    (tmp_path / "app.py").write_text(app)
+    *_, verify = code_blocks(ENDPOINT, "sh")
+    verify = verify.replace("8000", port).replace("claimlock verify", f"{os.path.abspath(find_binary())} verify --yes")
+    serve = f"exec {sys.executable} -m uvicorn app:app --port {port} > app.log"
+    with daemon("sh", "-c", serve, cwd=tmp_path) as server:
+        server.wait_for_log("Uvicorn running")
+        assert "Result: pass" in run("sh", "-ec", verify, cwd=tmp_path, timeout=120)
