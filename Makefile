@@ -70,7 +70,6 @@ generate: ##! Regenerate the clients' stubs, the root package.json, the referenc
 	@scripts/generate-clients.sh python
 	@CGO_ENABLED=0 scripts/generate-clients.sh go
 	@scripts/generate-clients.sh rust
-	@scripts/ledger_schema.py
 	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib -- cli::reference connect::openapi rpc::reference
 
 clean: ## Remove the build output.

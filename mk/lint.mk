@@ -6,7 +6,6 @@ lint: fmt layers rules $(call with,node,proto-lint) client-lint $(call with,go n
 script-lint:
 	scripts/lint.sh
 	sha256sum --check --quiet tests/compat/SHA256SUMS
-	$(call with,python,scripts/ledger_schema.py --check)
 
 fmt: ## Check Rust formatting; `cargo fmt` fixes it.
 	@$(needs) build rustfmt
