@@ -1,4 +1,4 @@
-//! The format of the cases. README.md documents each field.
+//! The format of the cases.
 
 use crate::failed::{Failed, Result};
 use crate::proxy::Mode;
@@ -44,7 +44,8 @@ fn three_minutes() -> u64 {
     180
 }
 
-/// Two replicas on one Redis, and how the driver reaches them.
+/// Two replicas on one Redis, and how the driver reaches them. Only replica 1 is reachable until a
+/// `route` step, so a case knows which one the client is using. `redis` takes the place of `network`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct DeploymentSpec {
@@ -69,11 +70,11 @@ pub struct DeploymentSpec {
     rename_all_fields = "camelCase"
 )]
 pub enum FrontSpec {
-    /// Nothing: the driver gets a list of endpoints.
+    /// Nothing: the driver gets a list of endpoints, with replica 2 first.
     Endpoints,
     /// A connection-level balancer.
     Tcp,
-    /// A request-level proxy.
+    /// A request-level proxy. It does not support `mutualTls`.
     Http2 {
         /// The age at which it aborts a request.
         timeout_ms: Option<u64>,
@@ -83,7 +84,8 @@ pub enum FrontSpec {
     },
 }
 
-/// The stub's responses by RPC, in order. The last one repeats.
+/// The stub's responses by RPC, in order. The last one repeats. Other RPCs return UNIMPLEMENTED.
+/// A pipelined request counts as a unary one, with `timeout` as its `grpc-timeout`.
 pub type StubScript = BTreeMap<String, Vec<StubResponse>>;
 
 #[derive(Debug, Clone, Deserialize)]
@@ -119,7 +121,7 @@ pub struct StubStatus {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
 pub struct Step {
-    /// Sends a command to the driver.
+    /// Sends a command to the driver. A claim's `onLeaseOver` defaults to `TAKE_OVER`, and `null` omits it.
     pub r#do: Option<String>,
     /// Waits for the response to a started command.
     pub r#await: Option<String>,
@@ -127,7 +129,9 @@ pub struct Step {
     pub pending: Option<String>,
     /// Calls the server, bypassing the proxy and the driver.
     pub direct: Option<String>,
+    /// Consumes a matching event, and waits for it if necessary.
     pub event: Option<Value>,
+    /// Asserts that no matching event has arrived.
     pub no_event: Option<Value>,
     pub network: Option<Mode>,
     pub service: Option<ServerAction>,
@@ -135,7 +139,8 @@ pub struct Step {
     pub pass: Option<u64>,
     /// Names the current instant, for `since`.
     pub mark: Option<String>,
-    /// Checks the stub's requests for this RPC against `times` and `each`.
+    /// Checks the stub's requests for this RPC against `times` and `each`. Stream messages count as
+    /// `KeepAliveRequest`.
     pub asked: Option<String>,
     pub driver: Option<DriverAction>,
     /// Waits for the driver to exit with this code.
@@ -155,7 +160,7 @@ pub struct Step {
     /// The replica that `service` or `redis` applies to.
     pub replica: Option<usize>,
     pub with: Option<Value>,
-    /// Names the command for `await`, instead of waiting for its response.
+    /// Names the command for `await` and `cancel`, instead of waiting for its response.
     pub started: Option<String>,
     pub ok: Option<Value>,
     pub error: Option<Value>,
@@ -164,8 +169,10 @@ pub struct Step {
     /// Makes `asked` ignore the requests that do not match.
     pub only: Option<Value>,
     pub times: Option<Value>,
+    /// Matches `{request, metadata, peer, behindNewWork}`. The last is true if the request's connection
+    /// has carried a `Claim` or an `AcquireLock`.
     pub each: Option<Value>,
-    /// The latest time for the response, in milliseconds.
+    /// The latest time for the response, in milliseconds. The default is a minute.
     pub within: Option<u64>,
     /// The earliest time for the response, in milliseconds.
     pub not_before: Option<u64>,

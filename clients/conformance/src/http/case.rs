@@ -1,4 +1,4 @@
-//! The format of the cases. README.md documents each field.
+//! The format of the cases.
 
 use crate::proxy::Mode;
 use serde::{Deserialize, Deserializer};
@@ -31,25 +31,33 @@ pub(super) struct Case {
 pub(super) enum Step {
     Send(Box<Send>),
     Each(Box<Each>),
+    /// Waits for a background request's response.
     Answer(Box<Answer>),
+    /// Asserts that none of that response has arrived.
     Pending(Pending),
+    /// Closes a background request's connection.
     HangUp(HangUp),
+    /// Sends concurrent duplicates. One runs, and the rest must match `others`.
     Storm(Box<Storm>),
+    /// A storm that allows other steps before its `end_storm`.
     StartStorm(Box<StartStorm>),
     EndStorm(Box<Answer>),
+    /// Opens a gate.
     Gate(String),
+    /// Asserts conditions once; `until` does so eventually, and `holds` continuously.
     Check(Box<Conditions>),
     Until(Box<Conditions>),
     Holds(Box<Holds>),
     Claim(Box<DirectClaim>),
     Complete(Box<DirectComplete>),
     Resolve(Box<Resolution>),
+    /// Deletes a stored response, as an eviction would.
     LoseResponse(ClaimKey),
     Network(Mode),
     Orders(ProcessAction),
 }
 
-/// A request to the order service.
+/// A request to the order service. The default body is `{"item":"tea","amount":3}`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Send {
@@ -83,6 +91,7 @@ pub(super) struct Send {
     /// Stalls after reading this many bytes of the response.
     pub(super) read: Option<usize>,
     pub(super) r#as: Option<String>,
+    /// Defers the check to an `answer` step.
     pub(super) background: bool,
     pub(super) expect: Option<Expect>,
 }
@@ -186,6 +195,7 @@ pub(super) struct Each {
     pub(super) requests: Vec<Send>,
     /// The default for the requests.
     pub(super) expect: Option<Expect>,
+    /// Retries each request, and expects a replay.
     #[serde(default)]
     pub(super) and_again: bool,
     /// Reuses one connection for as long as the server keeps it open.
