@@ -98,8 +98,8 @@ type sqlArguments map[string]any
 type TxOption func(sqlArguments)
 
 // IdleTimeout sets how long the transaction may be idle before PostgreSQL ends it, which limits how long a paused holder
-// blocks its successor. The default is idle_in_transaction_session_timeout or, if that is unset, twice the lease and at
-// least 60 s. Zero removes the limit.
+// blocks its successor. The default is idle_in_transaction_session_timeout or, if that is unset or at least a day,
+// twice the lease and at least 60 s. Zero removes the limit.
 func IdleTimeout(timeout time.Duration) TxOption {
 	return func(arguments sqlArguments) { arguments["idle_timeout_ms"] = timeout.Milliseconds() }
 }

@@ -19,12 +19,10 @@ use std::time::Duration;
 
 use claimlock_ctl::terminal::output;
 
-/// The severity of a finding.
 /// Lower bound for store and ledger timeouts, so that a tight setting causes no false failures.
 pub(super) const MIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The default `idle_in_transaction_session_timeout` of RDS and Aurora.
-const HOSTED_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Ok,

@@ -36,8 +36,6 @@ pub(crate) struct Diagnostics {
     pub schema: Result<i32, MigrateError>,
     /// Schema diagnostics. `None` if the schema is missing or incompatible.
     pub contents: Option<Contents>,
-    /// `idle_in_transaction_session_timeout`; zero if there is none.
-    pub idle_timeout: Duration,
     /// `None` if the server refuses the query.
     pub replication: Option<Replication>,
 }
@@ -87,7 +85,6 @@ pub(crate) async fn examine(
         clock,
         schema,
         contents,
-        idle_timeout: server::inspect_idle_timeout(&mut probe).await?,
         replication: server::inspect_replication(&mut probe).await.ok(),
     })
 }

@@ -45,8 +45,8 @@ BEGIN
     PERFORM claimlock_raise('CL013', 'this client needs version ' || (a->>'version') || ' of the Claimlock schema: '
       || 'apply the output of a newer `claimlock schema`');
   END IF;
-  -- A day is the default of some hosted databases. Only resumable functions override it, because released programs may rely on it.
-  IF timeout = '0' OR a->>'idle_timeout_ms' IS NOT NULL OR (a->>'resumable' IS NOT NULL AND timeout::interval >= '1 day') THEN
+  -- A day is the default of some hosted databases, and would let a stalled worker block its successors for that long.
+  IF timeout = '0' OR timeout::interval >= '1 day' OR a->>'idle_timeout_ms' IS NOT NULL THEN
     timeout := coalesce(a->>'idle_timeout_ms', greatest(2 * (a->'lease_ms')::int, 60000)::text);
     timeout := set_config('idle_in_transaction_session_timeout', timeout, true);
   END IF;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
-use super::{Check, HOSTED_IDLE_TIMEOUT, clock};
+use super::{Check, clock};
 use crate::app;
 use crate::config::Config;
 use crate::doctor::postgres::{
@@ -38,7 +38,6 @@ pub(in crate::doctor) async fn run(settings: &Config, min_timeout: Duration) -> 
         Ok(found) => {
             let mut checks = checks(&found, &target, settings.ledger.may_migrate);
             checks.push(check_standbys(found.replication));
-            checks.extend(check_idle_timeout(found.idle_timeout));
             checks
         }
         Err(why) => vec![unreachable(&why, &target, timeout)],
@@ -248,21 +247,6 @@ fn check_durability(server: &Server) -> Vec<Check> {
         ));
     }
     checks
-}
-
-/// Not a warning: it does not affect the ledger, and would fail `--strict` on every RDS server.
-fn check_idle_timeout(timeout: Duration) -> Option<Check> {
-    (timeout >= HOSTED_IDLE_TIMEOUT).then(|| {
-        Check::ok(
-            "ledger idle timeout",
-            format!(
-                "idle_in_transaction_session_timeout is {}; if your application's database has the \
-                 same setting, pass idle_timeout to once and fence, or a stalled worker blocks its \
-                 successors for that long",
-                humantime::format_duration(timeout)
-            ),
-        )
-    })
 }
 
 fn check_encoding(server: &Server) -> Check {

@@ -1,10 +1,8 @@
 //! Checks the applications' databases for unfinished payments, as the server does.
 
-use std::time::Duration;
-
 use futures_util::{StreamExt as _, stream};
 
-use super::{Check, HOSTED_IDLE_TIMEOUT};
+use super::Check;
 use crate::config::LoadedConfig;
 use claimlock_common::application::{Error, OVERDUE_SECONDS};
 use claimlock_common::settings::{Origin, StepsDatabase};
@@ -80,30 +78,15 @@ async fn examine(settings: &StepsDatabase) -> Result<Vec<Check>, Error> {
         true => Check::warn(CHECK, finding, advice),
         false => Check::ok(CHECK, finding),
     }];
-    checks.extend(check_idle_timeout(
-        &database.name,
-        database.idle_timeout().await?,
-    ));
     if database.has_schema_4().await? {
         // Not a warning, with which `--strict` would make the upgrade mandatory.
         let finding = format!(
             "{}: an upgrade from version 4 is available, which keeps resumers from timing out when many \
-             takeovers are delayed; as the tables' owner: claimlock schema | psql -v ON_ERROR_STOP=1",
+             takeovers are delayed, and a stalled worker from blocking others for a day on RDS; \
+             as the tables' owner: claimlock schema | psql -v ON_ERROR_STOP=1",
             database.name
         );
         checks.push(Check::ok("steps schema", finding));
     }
     Ok(checks)
-}
-
-/// Not a warning: the application may pass its own limit, and `--strict` would fail on every RDS server.
-fn check_idle_timeout(database: &str, timeout: Duration) -> Option<Check> {
-    (timeout >= HOSTED_IDLE_TIMEOUT).then(|| {
-        let finding = format!(
-            "{database}: idle_in_transaction_session_timeout is {}; outside a resumable function, pass \
-             idle_timeout to once and fence, or a stalled worker blocks its successors for that long",
-            humantime::format_duration(timeout)
-        );
-        Check::ok("steps idle timeout", finding)
-    })
 }

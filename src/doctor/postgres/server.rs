@@ -2,7 +2,6 @@
 
 use super::{Probe, Unreachable};
 use claimlock_common::postgres::connector::Connector;
-use std::time::Duration;
 
 /// Minimum `server_version_num`. The schema uses SQL-standard function bodies.
 pub(crate) const OLDEST_VERSION: i32 = 140_000;
@@ -141,14 +140,6 @@ async fn inspect_pooling(probe: &mut Probe, connector: &Connector) -> Result<Poo
         Ok(()) => Pooling::ByTransaction,
         Err(_) => Pooling::ByStatement,
     })
-}
-
-pub(super) async fn inspect_idle_timeout(probe: &mut Probe) -> Result<Duration, Unreachable> {
-    const MILLISECONDS: &str = "
-        SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'";
-
-    let milliseconds: i64 = probe.row(MILLISECONDS).await?.try_get(0)?;
-    Ok(Duration::from_millis(milliseconds.unsigned_abs()))
 }
 
 /// The primary's standbys, as far as this user can see them.

@@ -69,12 +69,11 @@ def test_supabase_logins_name_the_project(postgres, run):
 @pytest.mark.parametrize("is_down", [False, True])
 def test_doctor_checks_each_instance_and_no_local_store(shop, postgres, run, tmp_path, is_down):
     url = postgres.create_database(SCHEMA)
-    shop.db.execute(f"ALTER DATABASE {url.rpartition('/')[2]} SET idle_in_transaction_session_timeout = '1d'")
     second = f"http://127.0.0.1:{free_port()}" if is_down else shop.start_server().endpoint
     settings = f'[client]\nendpoint = "{shop.server.endpoint},{second}"\nsteps-database-url = "{url}"'
     (tmp_path / "client.toml").write_text(settings)
     lines = run("claimlock doctor --strict --config client.toml", code=83 if is_down else 0).splitlines()
     faults = [line for line in lines if line.startswith(("warn", "FAIL"))]
     assert faults == [f"FAIL  service: connection refused: {second}"] * is_down
-    for text in (f"{shop.server.endpoint}: serving", "store: not checked", "data loss: no", "pass idle_timeout"):
+    for text in (f"{shop.server.endpoint}: serving", "store: not checked", "data loss: no"):
         assert any(text in line for line in lines), lines

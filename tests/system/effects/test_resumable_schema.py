@@ -264,10 +264,10 @@ def test_sweep_keeps_unfinished_functions(db, start, step, first):
 def test_idle_timeout_of_a_day_is_unset(db, start, step, own, effective):
     db.execute(f"SET idle_in_transaction_session_timeout = '{own}'")
     run = start()
-    for begin, expected in [(lambda: run.once("a"), effective), (lambda: db.once(step("bare")), own)]:
+    for begin in [lambda: run.once("a"), lambda: db.once(step("bare"))]:
         with db.transaction():
             begin()
-            assert db.value("SHOW idle_in_transaction_session_timeout") == expected
+            assert db.value("SHOW idle_in_transaction_session_timeout") == effective
 
 
 def test_view_is_read_only(db):

@@ -388,7 +388,7 @@ class Claim(BaseClaim):
         The result is stored unencrypted and is limited to 64 KiB, so return an ID.
 
         PostgreSQL ends the transaction if it is idle for ``idle_timeout``. The default is the database's own setting
-        or, without one, twice the lease and at least 60 s.
+        if it is under a day, and otherwise twice the lease and at least 60 s.
 
         Raises:
             InFlight: another attempt's transaction is in this step.

@@ -45,7 +45,7 @@ impl Step {
     }
 
     /// Sets how long the transaction of `once` may be idle before PostgreSQL ends it. The default
-    /// is the database's own limit if it has one, and otherwise twice the lease and at least 60 s.
+    /// is the database's own limit if under a day, and otherwise twice the lease and at least 60 s.
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = Some(timeout);
         self

@@ -47,7 +47,7 @@ export type Recovered<T> = [T][T extends unknown ? 0 : never] | symbol;
 export interface TransactionOptions {
   /**
    * PostgreSQL ends the session if this transaction is idle for so many milliseconds; 0 disables that. Default: the
-   * session's `idle_in_transaction_session_timeout` if set, otherwise twice the lease and at least 60 s.
+   * session's `idle_in_transaction_session_timeout` if under a day, otherwise twice the lease and at least 60 s.
    */
   idleTimeout?: number | undefined;
 }

@@ -73,16 +73,6 @@ pub struct Example {
 type Histories = HashMap<String, Arc<History>>;
 
 impl Database {
-    /// The `idle_in_transaction_session_timeout` with which a session starts; zero if there is none.
-    pub async fn idle_timeout(&self) -> Result<Duration, Error> {
-        let query = "SELECT reset_val FROM pg_settings WHERE name = $1";
-        let values = self
-            .column(query, "idle_in_transaction_session_timeout")
-            .await?;
-        let millis = values.first().and_then(|value| value.parse().ok());
-        Ok(Duration::from_millis(millis.unwrap_or_default()))
-    }
-
     /// Whether the schema is version 4, which is supported but not the latest.
     pub async fn has_schema_4(&self) -> Result<bool, Error> {
         // The role may lack EXECUTE on the function, but can read its text.

@@ -210,19 +210,6 @@ async fn parameter_logging() {
 }
 
 #[tokio::test]
-async fn idle_timeout_of_a_day() {
-    let (f, server) = tokio::join!(setup(), Postgres::shared());
-    let db = server.database().await;
-    let alter = format!("ALTER DATABASE {}", db.name());
-    let set = "SET idle_in_transaction_session_timeout = '1d'";
-    sql(&db, &format!("{alter} {set}")).await;
-    let report = diagnose(&f, &db.url()).await;
-    report.assert_faults(&[]);
-    let finding = report.text("ledger idle timeout", "finding");
-    assert!(finding.contains("pass idle_timeout"), "{finding}");
-}
-
-#[tokio::test]
 async fn read_only_role_and_standby() {
     let (f, mut server) = tokio::join!(setup(), Postgres::start());
     let (db, setting) = (server.database().await, "default_transaction_read_only");

@@ -21,7 +21,7 @@ public sealed interface Fenceable permits DistributedLock, LockGroup {
    * holders cannot fence until this transaction ends. Call it first in the transaction.
    *
    * @param idleTimeout how long the transaction may stall before PostgreSQL ends it. If null, the
-   *     database's own limit applies, or else twice the lease and at least 60 s.
+   *     database's own limit applies if under a day, or else twice the lease and at least 60 s.
    * @throws LeaseLostException if this holder is stale
    * @throws IllegalStateException outside a transaction, or if a lock is shared
    */
