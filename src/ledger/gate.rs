@@ -94,9 +94,9 @@ impl Ledger {
             None => "correct ledger-url or redis-url".to_owned(),
         };
         format!(
-            "the ledger in database {} is new, but redis was used with another ledger. If this is \
-             a mistake, {fix}. To confirm the change, run \"SELECT claimlock.restored()\" in the \
-             new ledger; see docs/backup.md",
+            "the ledger in database {} is new or a copy, but redis was used with another ledger. If \
+             this is a mistake, {fix}. To confirm the change, run \"SELECT claimlock.restored()\" in \
+             the new ledger; see docs/backup.md",
             self.0.database.namespace
         )
     }

@@ -13,7 +13,8 @@ use tokio_postgres::Row;
 /// A query for the columns of [`Identity`] and the epoch.
 ///
 /// The ID hashes the schema's creation time, the database and the last restore, so it survives a
-/// failover but differs for a copy. It is nonzero and fits a Lua number.
+/// failover but differs for a copy. It is nonzero and fits a Lua number. The lineage omits the
+/// database, so a copy shares it until `restored()` is called.
 ///
 /// A ledger without the last migration has no row, so no request uses it. The check at startup
 /// cannot ensure that: PostgreSQL may become available later, or be restored from an older backup.
@@ -22,7 +23,8 @@ macro_rules! select_identity {
         concat!(
             "SELECT e.epoch, s.lost_before, pg_is_in_recovery() AS is_standby, \
              (hashtextextended(concat_ws(' ', h.applied_on, d.oid, s.lost_before), 0) \
-               & 9007199254740991) | 1 AS id, ",
+               & 9007199254740991) | 1 AS id, \
+             hashtextextended(concat_ws(' ', h.applied_on, s.lost_before), 0) AS lineage, ",
             $crate::ledger::incarnation::current!(),
             " AS incarnation \
              FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
@@ -48,6 +50,8 @@ const IDENTIFY: Statement = Statement {
 pub(crate) struct Identity {
     /// Distinguishes this ledger's cache entries from those of other ledgers.
     pub(crate) id: i64,
+    /// The same in a copy that no operator has confirmed.
+    pub(crate) lineage: i64,
     pub(crate) incarnation: i64,
     /// Cache entries below this version predate the last `restored()`.
     pub(crate) lost_before: i64,
@@ -92,6 +96,7 @@ impl Ledger {
         self.observe_epoch(read(row, "epoch")?);
         let current = Identity {
             id: read(row, "id")?,
+            lineage: read(row, "lineage")?,
             incarnation: read(row, "incarnation")?,
             lost_before: read(row, "lost_before")?,
             is_standby: read(row, "is_standby")?,

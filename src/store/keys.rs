@@ -24,6 +24,7 @@
 //! cl:l:{tenant/resource}:g:i   its waiter details
 //! cl:m{number}                 data loss marker of a primary
 //! cl:m:id                      exists if the ledger with this ID or incarnation was checked against this Redis
+//! cl:m:lineage                 the ID of the first ledger of this lineage that was used with this Redis
 //! cl:m:losses                  records of data loss
 //! cl:s{number}:instance        an instance's sequence on a primary
 //! cl:i{number}                 the instances, and which run of a primary each has checked

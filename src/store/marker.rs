@@ -151,6 +151,21 @@ impl Store {
         created.await.map(drop).map_err(unavailable)
     }
 
+    /// Whether this is the first ledger of its lineage that was used with this Redis. If there has
+    /// been none, it becomes the first.
+    pub(crate) async fn is_first_ledger(
+        &self,
+        lineage: i64,
+        id: i64,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        let (key, id) = (keys::ledger_marker(lineage), id.to_string());
+        let mut connection = self.connection_for(&key, deadline).await?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let first = commands::within(timeout, get_or_set(&mut connection, &key, &id, TTL)).await;
+        Ok(first.map_err(unavailable)? == id.as_bytes())
+    }
+
     /// Returns a short-lived value that callers with the same `nonce` share only if they write to the
     /// same database, and the first marker, which replicas and copies have too. That is empty if no
     /// server has used this Redis.
@@ -201,20 +216,29 @@ async fn get_or_create(
     key: &str,
     ttl: Duration,
 ) -> RedisResult<Vec<u8>> {
+    get_or_set(connection, key, &Uuid::new_v4().to_string(), ttl).await
+}
+
+async fn get_or_set(
+    connection: &mut MultiplexedConnection,
+    key: &str,
+    new: &str,
+    ttl: Duration,
+) -> RedisResult<Vec<u8>> {
     if let Some(value) = get(connection, key).await? {
         return Ok(value);
     }
-    let (new, ttl) = (Uuid::new_v4().to_string(), ttl.as_secs() * 1000);
+    let ttl = ttl.as_secs() * 1000;
     let mut set = redis::cmd("SET");
-    set.arg(key).arg(&new).arg(&["NX", "GET", "PX"]).arg(ttl);
+    set.arg(key).arg(new).arg(&["NX", "GET", "PX"]).arg(ttl);
     let existing: Option<Vec<u8>> = match set.query_async(connection).await {
         // An evicting Redis would drop the marker at once, which looks like another loss.
         Err(error) if is_out_of_memory(&error) && memory::eviction(connection).await?.is_none() => {
             let script = Script::new(SET_WHEN_FULL);
             let mut call = script.key(key);
-            call.arg(&new).arg(ttl).invoke_async(connection).await?
+            call.arg(new).arg(ttl).invoke_async(connection).await?
         }
         result => result?,
     };
-    Ok(existing.unwrap_or_else(|| new.into_bytes()))
+    Ok(existing.unwrap_or_else(|| new.into()))
 }

@@ -1,6 +1,6 @@
-//! Reacts when the ledger's identity changes, and detects an empty ledger that has replaced the one
-//! Redis was used with. That would grant every key again. The result is derived from the two stores,
-//! so a restart does not change it.
+//! Reacts when the ledger's identity changes, and detects a ledger that has replaced the one Redis was
+//! used with. An empty one would grant every key again, and a copy those since it was made. The result
+//! is derived from the two stores, so a restart does not change it.
 
 use super::import::RETRY_DELAY;
 use super::{FOREIGN_ENTRY_LOG_INTERVAL, MAX_EPOCH, Tiers};
@@ -11,6 +11,7 @@ use claimlock_domain::name::ClaimId;
 use claimlock_domain::page::Position;
 use futures_util::future::try_join_all;
 use std::future::pending;
+use std::time::Instant;
 use tokio::sync::watch;
 
 /// Bounds the memory for the responses that come with the records.
@@ -53,26 +54,34 @@ impl Tiers {
             losses.send_modify(|known| known.add_once(LEDGER, &ledger.id.to_be_bytes()));
         }
         let advice = self.ledger.replacement_advice();
+        let had_served = *has_served;
         if !self.ledger.requires_confirmation() {
+            *has_served = true;
             let report = async {
-                if self
-                    .is_replacement(ledger.id, std::mem::replace(has_served, true))
-                    .await
-                {
+                if self.is_replacement(ledger.id, had_served).await || self.is_copy(ledger).await {
                     tracing::error!("completed claims may be granted again: {advice}");
                 }
             };
             tokio::join!(report, self.import_with_retry(ledger.lost_before));
-        } else if self.is_replacement(ledger.id, *has_served).await {
-            self.ledger.set_gate(Gate::Refused);
-            loop {
-                tracing::error!("refusing claims: {advice}");
-                tokio::time::sleep(FOREIGN_ENTRY_LOG_INTERVAL).await;
+            return;
+        }
+        if !self.is_replacement(ledger.id, had_served).await {
+            // A ledger that is in use must serve without Redis, so the check may have to finish later.
+            let deadline = Instant::now() + self.store.short_timeout();
+            let result = self.check_copy(ledger, deadline).await.ok();
+            if result != Some(true) {
+                *has_served = true;
+                self.ledger.set_gate(Gate::Open);
+                let is_copy = async { result.is_none() && self.is_copy(ledger).await };
+                if !tokio::join!(is_copy, self.import_with_retry(ledger.lost_before)).0 {
+                    return;
+                }
             }
-        } else {
-            *has_served = true;
-            self.ledger.set_gate(Gate::Open);
-            self.import_with_retry(ledger.lost_before).await;
+        }
+        self.ledger.set_gate(Gate::Refused);
+        loop {
+            tracing::error!("refusing claims: {advice}");
+            tokio::time::sleep(FOREIGN_ENTRY_LOG_INTERVAL).await;
         }
     }
 
@@ -144,6 +153,29 @@ impl Tiers {
             tracing::debug!(?failure, "failed to record the ledger in redis");
         }
         Ok(false)
+    }
+
+    async fn is_copy(&self, ledger: Identity) -> bool {
+        loop {
+            match self.check_copy(ledger, self.step_deadline()).await {
+                Ok(is_copy) => return is_copy,
+                Err(failure) => tracing::debug!(?failure, "check for a copy failed; retrying"),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Whether the ledger is a copy of the one that Redis was used with, such as a dump that was
+    /// restored into a new database. If so, this records a loss.
+    async fn check_copy(&self, ledger: Identity, deadline: Instant) -> Result<bool, Failure> {
+        let (store, id) = (&self.store, ledger.id);
+        // A copy that was still unused, as from a template, has passed `check_ledger`.
+        let is_copy = !store.is_first_ledger(ledger.lineage, id, deadline).await?
+            && !store.knows_ledger(id, deadline).await?;
+        if is_copy {
+            self.record_loss(id);
+        }
+        Ok(is_copy)
     }
 
     /// Whether Redis has the claim from some ledger. Entries of 0.1.0 do not say which.

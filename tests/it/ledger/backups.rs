@@ -2,6 +2,7 @@
 
 use super::common::*;
 use crate::support::claims::claim_with_body;
+use crate::support::failures::error_details;
 use crate::support::pages::{blocks, page};
 use crate::support::postgres::{chown_to_postgres, program, run};
 
@@ -67,6 +68,42 @@ async fn later_work_is_not_repeated() {
     // New cache entries are trusted again.
     truncate(&sql).await;
     f.assert_replay("in flight").await;
+}
+
+cases! { unconfirmed_copy_is_refused:
+    at_startup(false),
+    once_redis_responds(true),
+}
+
+async fn unconfirmed_copy_is_refused(is_redis_down: bool) {
+    let lost = Database::create().await;
+    let f = start_on(on_ledger(&lost.url())).await;
+    f.charge("earlier").await;
+    f.service.stop().await.unwrap();
+    let backup = lost.backup().await;
+    let f = Fixture::on(f.stores, on_ledger(&lost.url())).await;
+    f.charge("later").await;
+    f.service.stop().await.unwrap();
+
+    if is_redis_down {
+        f.stores.redis.stop_process();
+    }
+    let server = Program::ready(&f.stores.redis.url(), &["--ledger-url", &backup.url()]).await;
+    let client = server.coordination().await;
+    if is_redis_down {
+        client.retry(claim("earlier", "b")).await.replay();
+        f.stores.redis.resume_process();
+    }
+    server.wait_for_log("is new or a copy").await;
+    let refusal = claim("later", "b").send(client.clone()).await.unwrap_err();
+    assert_eq!(error_details(&refusal).reason, "DATA_LOSS_UNACKNOWLEDGED");
+
+    execute(&backup.connect().await, "SELECT claimlock.restored()").await;
+    eventually("the replay", async || {
+        claim("later", "b").send(client.clone()).await.ok()
+    })
+    .await;
+    client.assert_replay("later").await;
 }
 
 #[tokio::test]

@@ -201,6 +201,9 @@ async fn stray_variable_is_refused_and_named() {
 async fn imports_and_shared_redis_are_accepted() {
     let redis = RedisServer::start().await;
     let (first, idle) = (Database::create().await, Database::create().await);
+    // They come from one template, and would be taken for copies.
+    let own_lineage = "UPDATE claimlock.schema_history SET applied_on = '2026-01-01T00:00:00Z'";
+    execute(&idle.connect().await, own_lineage).await;
     serve_and_charge(&redis, crate::support::service::patient(), "paid").await;
     for service in join_all([(); 2].map(|()| Service::with(&redis, strict(&first)))).await {
         service.coordination().await.assert_replay("paid").await;
@@ -220,7 +223,8 @@ async fn imports_and_shared_redis_are_accepted() {
 
     // An earlier release has served from it, but only locks.
     let locks_only = Database::create().await;
-    let served = "UPDATE claimlock.service SET imported_at = now() - interval '1 day'";
+    let served = "UPDATE claimlock.service SET imported_at = now() - interval '1 day'; \
+        UPDATE claimlock.schema_history SET applied_on = '2026-01-02T00:00:00Z' WHERE version = 1";
     execute(&locks_only.connect().await, served).await;
     serve_and_charge(&redis, strict(&locks_only), "fifth").await;
 }
