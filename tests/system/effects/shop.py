@@ -139,7 +139,7 @@ class Shop(ExitStack):
 
     def forget(self, key):
         """Waits for a live lease to expire."""
-        arguments = ["claims", "resolve", key, "--scope", "anna", "--forget", "--yes", "--reason", "test"]
+        arguments = ["claims", "resolve", key, "--scope", "anna", "--forget", "--yes", "--overwrite", "--reason", "test"]
         until(lambda: self.cli(*arguments), lambda result: result.returncode == 0)
 
     def column(self, query, *parameters):

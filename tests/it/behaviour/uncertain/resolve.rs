@@ -67,6 +67,18 @@ async fn refused_if_changed_since_read(f: &mut Fixture) {
 }
 
 #[behaviour(claims)]
+async fn repeated_forget_keeps_the_retry(f: &mut Fixture) {
+    let cli = Cli::of(&f.service);
+    make_uncertain(f, "k").await;
+    cli.resolve(0, "k --forget --yes").await;
+    f.call(claim("k", "retry")).await.claimed();
+    f.call(complete("k", "retry", b"done")).await;
+    cli.resolve(82, "k --forget --yes").await;
+    f.call(claim("k", "duplicate")).await.replay();
+    cli.resolve(0, "k --forget --yes --overwrite").await;
+}
+
+#[behaviour(claims)]
 async fn refused_if_changed_during_prompt(f: &mut Fixture) {
     let home = tempfile::tempdir().unwrap();
     let wait_for = async |terminal: &Terminal, text: &str| {

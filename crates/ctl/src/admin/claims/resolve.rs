@@ -56,7 +56,8 @@ The claim is not modified if its lease is active or it has changed since it was 
 holder hangs, use claims end first.
 
 --fencing-token and --yes do not say what was inspected. They refuse to complete or forget a claim \
-that changed after its lease had ended, unless --overwrite is given.
+that changed after its lease had ended, and --yes refuses to forget a completed one, unless \
+--overwrite is given.
 
 With --from and --complete, each claim gets the StoredResponse in the \"response\" field of its \
 line, or else only --status or --value null. Write its content as bodyText or bodyJson, and a header's as valueText; \
@@ -114,7 +115,8 @@ pub(super) struct Resolve {
     #[arg(long, value_name = "NUMBER")]
     fencing_token: Option<i64>,
 
-    /// With --fencing-token or --yes: also resolve a claim that changed after its lease had ended
+    /// With --fencing-token or --yes: also resolve a claim that changed after its lease had ended, or
+    /// forget a completed one
     #[arg(long)]
     overwrite: bool,
 
@@ -333,7 +335,12 @@ impl Resolve {
             && claim.state() == ClaimState::Completed
             && now.details.late_change() != LateChange::ByHolder;
         let is_risky = (action.complete || action.forget) && is_blind && !is_correction;
-        let why = late_change(now).filter(|_| is_risky && !self.overwrite)?;
+        // Repeating the command would forget the retry that it has allowed.
+        let forgets_success =
+            action.forget && self.fencing_token.is_none() && claim.state() == ClaimState::Completed;
+        let why = late_change(now)
+            .or_else(|| forgets_success.then(|| "it is completed".to_owned()))
+            .filter(|_| is_risky && !self.overwrite)?;
         Some(format!(
             "{why}; inspect it again, then use the prompt, --etag or --overwrite"
         ))
