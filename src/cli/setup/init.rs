@@ -102,8 +102,11 @@ impl Init {
                     self.path(setup::FILE_NAME)
                 ));
             }
-            None => warnings
-                .push("without --steps-database-url, an unfinished payment raises no alert".into()),
+            None => warnings.push(
+                "if you take payments with call_once or resumable functions, add --steps-database-url, \
+                 or an unfinished payment raises no alert"
+                    .into(),
+            ),
         }
         let credentials = self.add_clients(&mut files, operator, &certificate)?;
         server.set_file("credentials-file", "credentials.toml", credentials);
