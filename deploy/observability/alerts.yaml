@@ -105,7 +105,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Redis lost its data; claims and locks may be granted twice"
+          summary: "Redis lost data; without a ledger, new claims are refused until the loss is acknowledged"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdatalost
 
       # The range keeps it firing through a restart.
@@ -180,7 +180,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The ledger lost commits; claims that Redis lacks may be granted twice"
+          summary: "The ledger lost commits; new claims are refused until the loss is acknowledged"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdatalost
 
       - alert: ClaimlockCallsFail

@@ -632,7 +632,7 @@ tests:
               job: claimlock
               severity: critical
             exp_annotations:
-              summary: "Redis lost its data; claims and locks may be granted twice"
+              summary: "Redis lost data; without a ledger, new claims are refused until the loss is acknowledged"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdatalost
       - eval_time: 39m
         alertname: ClaimlockDataLost
@@ -681,7 +681,7 @@ tests:
               job: claimlock
               severity: critical
             exp_annotations:
-              summary: "The ledger lost commits; claims that Redis lacks may be granted twice"
+              summary: "The ledger lost commits; new claims are refused until the loss is acknowledged"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdatalost
       - eval_time: 39m
         alertname: ClaimlockLedgerDataLost
