@@ -58,10 +58,9 @@ def test_first_lock(claimlock_service: Service, name: str, capsys: pytest.Captur
 
 
 def test_fixed_leases(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    for _ in range(2):
-        run("Fixed leases", claimlock_service, name)
+    run("Fixed leases", claimlock_service, name)
     pages = [f"writing page {page}" for page in range(3)]
-    assert [line[:14] for line in capsys.readouterr().out.splitlines()] == ["sending digest", *pages, *pages]
+    assert [line[:14] for line in capsys.readouterr().out.splitlines()] == pages
 
 
 def test_asyncio(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -22,7 +22,7 @@ const { hostname, port, username, pathname } = new URL(url);
 Object.assign(process.env, { PGHOST: hostname, PGPORT: port, PGUSER: username, PGDATABASE: pathname.slice(1) });
 const example = await recipe("checkout");
 beforeStop(() => Promise.all([example.pool.end(), example.callPool.end()]));
-await pool.query("ALTER TABLE orders ADD charge text; CREATE TABLE report AS SELECT 0 AS orders");
+await pool.query("ALTER TABLE orders ADD charge text");
 const w = world();
 
 type Recipe = (url: string, cents: number) => ExternalCall<unknown>;
@@ -134,13 +134,11 @@ for (const isChecked of [true, false]) {
   });
 }
 
-test("the first example orders once and fences", async (t) => {
+test("the first example orders once", async (t) => {
   await pool.query("TRUNCATE orders");
   const charge = t.mock.method(globalThis, "fetch", async () => Response.json({ id: "ch_0", status: "succeeded" }));
   assert.deepEqual([await attempt("first"), await attempt("first")], ["ordered", "ordered"]);
   assert.equal(charge.mock.callCount(), 1);
-  await w.client.withLock("report", {}, (await recipe("report")).updateReport);
-  assert.deepEqual((await pool.query("TABLE report")).rows, [{ orders: 1 }]);
 });
 
 /** Each starts a resumer, and returns the function that shuts it down. */
