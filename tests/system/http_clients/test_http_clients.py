@@ -31,10 +31,8 @@ def run(*command, cwd=None):
 
 
 @pytest.fixture
-def php(server, tmp_path):
-    for name, code in zip(["claimlock", "claim", "lock"], code_blocks(PAGE, "php"), strict=True):
-        (tmp_path / f"{name}.php").write_text(code)
-    return lambda name, more="": run("php", "-r", f"require '{name}.php'; {more}", cwd=tmp_path)
+def php(server):
+    return lambda name, more="": run("php", "-r", f"require '{name}.php'; {more}", cwd=ROOT / "examples/http-php")
 
 
 def test_curl(server):

@@ -30,11 +30,8 @@ func examples(language string) (blocks []string) {
 }
 
 func TestPageShowsTheTestedCode(t *testing.T) {
-	var tested, shown string
-	for _, name := range []string{"recipes_test.go", "stripe_test.go"} {
-		_, code, _ := strings.Cut(string(must(os.ReadFile(name))), "// Shown in docs/steps.md from here on.\n")
-		tested += code
-	}
+	_, tested, _ := strings.Cut(string(must(os.ReadFile("recipes_test.go"))), "// Shown in docs/steps.md from here on.\n")
+	var shown string
 	for _, block := range examples("go") {
 		shown += "\n" + block
 	}

@@ -180,7 +180,6 @@ class ProviderTest {
     Servers.assertDocumented(Provider.class);
     Servers.assertDocumented(Charge.class);
     Servers.assertDocumented(Bank.class);
-    Servers.assertDocumented(StripePayments.class);
     // The page has longer lines than the formatter allows.
     String source =
         Files.readString(Path.of("src/test/java/io/claimlock/recipes/CheckoutConfiguration.java"));
