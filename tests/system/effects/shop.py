@@ -139,8 +139,8 @@ class Shop(ExitStack):
 
     def forget(self, key):
         """Waits for a live lease to expire."""
-        arguments = ["claims", "resolve", key, "--scope", "anna", "--forget", "--yes", "--overwrite", "--reason", "test"]
-        until(lambda: self.cli(*arguments), lambda result: result.returncode == 0)
+        arguments = ["claims", "resolve", key, "--scope", "anna", "--forget", "--yes", "--overwrite"]
+        until(lambda: self.cli(*arguments, "--reason", "test"), lambda result: result.returncode == 0)
 
     def column(self, query, *parameters):
         return [row[0] for row in self.db.execute(query, parameters)]
