@@ -259,6 +259,7 @@ def test_consumer(start):
     node.send("finish", "acknowledge")
     victim.call("handle", sent, "acknowledge")
     victim.call("handle", sent | {"to": "bob"}, "dead-letter")
+    victim.call("handle", sent | {"id": "Zoë-1"}, "dead-letter")
 
     for dying, email in ((victim, blocked), (control, repeated)):
         dying.call("handle", email, "work")
