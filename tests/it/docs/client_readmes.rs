@@ -17,7 +17,6 @@ const OUTLINE: &[&str] = &[
     "Retries and leases",
     "Limits",
     "Testing",
-    "Development",
 ];
 
 #[test]
