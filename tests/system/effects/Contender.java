@@ -39,6 +39,10 @@ public final class Contender {
       }
     } catch (LeaseLostException e) {
       status = 409;
+    } catch (RuntimeException e) {
+      // The HTTP server would only close the connection.
+      e.printStackTrace();
+      throw e;
     }
     exchange.sendResponseHeaders(status, -1);
     exchange.close();

@@ -101,8 +101,16 @@ def test_drill(site, key, language):
     terminal, killed, stuck = site.terminal, f"{key}-1", f"{key}-2"
     worker = site.start_worker(language, **variables(site), RESUME_DELAY_MS="60000")
     holds = [site.provider.hold(killed, "charged"), site.provider.hold(stuck, "sending")]
+
+    def pay(each):
+        """Retries as a caller would, because a new process on a busy machine can time out or lose its 2 s lease."""
+        while reply := worker.post(each, runs=1):
+            print(reply.status_code, reply.text)
+            if "Retry-After" not in reply.headers and "LeaseLost" not in reply.text:
+                break
+
     with ThreadPoolExecutor() as threads:
-        threads.map(lambda each: worker.post(each, runs=1), [killed, stuck])
+        threads.map(pay, [killed, stuck])
         until(lambda: all(hold.reached.is_set() for hold in holds))
         worker.kill()
     for hold in holds:

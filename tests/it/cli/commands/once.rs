@@ -149,8 +149,8 @@ async fn hint_acts_on_the_server_that_printed_it() {
     sh.prints(0, &format!("{once} -- echo a"), "a\n").await;
     let hint = sh.exits(65, &format!("{once} -- echo b")).await.stderr;
     let command = hint.trim_end().split_once("run: claimlock ").unwrap().1;
-    sh.exits(0, &format!("{} --yes", command.replace('\'', "")))
-        .await;
+    let confirmed = format!("{} --yes --overwrite", command.replace('\'', ""));
+    sh.exits(0, &confirmed).await;
     sh.prints(0, &format!("{once} -- echo b"), "b\n").await;
     sh.exits(65, "once k -- echo b").await;
 }
