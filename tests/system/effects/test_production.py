@@ -9,6 +9,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from database import SCHEMA_1
@@ -46,7 +47,7 @@ def site():
         yield site
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="class")
 def bare():
     """The deployment without payments, which knows nothing of PostgreSQL."""
     with deployed(block(PAGE, "claimlock init")) as (site, _):
@@ -61,56 +62,59 @@ def variables(site):
     return dict(line.split("=") for line in lines) | {"DATABASE_URL": url}
 
 
-def test_smoke_test(bare):
-    run, script = bare.terminal.run, block(PAGE, "claimlock once").replace("date", "date +%N")
-    first, second = re.findall(r"^\d{9}$", run(script), re.MULTILINE)
-    assert first == second
-    # With --strict, a warning fails too.
-    run(APPLICATION + "claimlock doctor --strict")
-    for host in HOSTS.values():
-        run(f"ssh {host} claimlock doctor --strict --endpoint https://{host}:$PORT --config /etc/claimlock.toml")
-    until(lambda: bare.query("count(min_over_time(up[8s]) == 1 and count_over_time(up[8s]) > 5) == 2"))
-    # These include pending alerts. ClaimlockAbsent is one until the first scrape.
-    assert bare.query('ALERTS or last_over_time(ALERTS{alertname!="ClaimlockAbsent"}[1h])') == []
-
-    run("ssh 127.0.0.1 systemctl stop claimlock")
-    until(lambda: bare.query('ALERTS{alertname="ClaimlockDown", severity="critical"}'))
-    assert first in run(APPLICATION + script.splitlines()[-1])
-    run("ssh 127.0.0.1 systemctl start claimlock")
-    until(lambda: bare.query("ALERTS") == [])
+def start_warm_worker(site, language, **more):
+    """A first request loads code and opens connections, which can outlast its 2 s lease on a busy machine."""
+    worker, key = site.start_worker(language, **variables(site), **more), uuid4().hex
+    until(lambda: worker.post(key, "send:claimed,once:order"), lambda reply: reply.status_code == 201)
+    return worker
 
 
-@pytest.mark.parametrize(
-    ("text", "file", "command"),
-    [
-        ("with Claimlock", "app.py", [sys.executable]),
-        ("Claimlock.fromEnv", "app.mts", ["node"]),
-        ("claimlock.FromEnv", "app.go", ["go", "-C", ROOT / "clients/go", "run"]),
-    ],
-    ids=["python", "typescript", "go"],
-)
-def test_connect(bare, text, file, command):
-    terminal, code = bare.terminal, block(PAGE, text)
-    terminal.write(file, f"package main\n{GO_IMPORTS}\nfunc main() {{\n{code}}}" if file == "app.go" else code)
-    terminal.run(f"mkdir -p node_modules/@claimlock; ln -sfn {ROOT}/clients/typescript node_modules/@claimlock/client")
-    assert int(run(*command, terminal.directory / file, env=os.environ | variables(bare))) > 0
+class TestWithoutPayments:
+    """A class, so that this deployment stops before the other starts."""
+
+    def test_smoke_test(self, bare):
+        run, script = bare.terminal.run, block(PAGE, "claimlock once").replace("date", "date +%N")
+        first, second = re.findall(r"^\d{9}$", run(script), re.MULTILINE)
+        assert first == second
+        # With --strict, a warning fails too.
+        run(APPLICATION + "claimlock doctor --strict")
+        for host in HOSTS.values():
+            run(f"ssh {host} claimlock doctor --strict --endpoint https://{host}:$PORT --config /etc/claimlock.toml")
+        until(lambda: bare.query("count(min_over_time(up[8s]) == 1 and count_over_time(up[8s]) > 5) == 2"))
+        # These include pending alerts. ClaimlockAbsent is one until the first scrape.
+        assert bare.query('ALERTS or last_over_time(ALERTS{alertname!="ClaimlockAbsent"}[1h])') == []
+
+        run("ssh 127.0.0.1 systemctl stop claimlock")
+        until(lambda: bare.query('ALERTS{alertname="ClaimlockDown", severity="critical"}'))
+        assert first in run(APPLICATION + script.splitlines()[-1])
+        run("ssh 127.0.0.1 systemctl start claimlock")
+        until(lambda: bare.query("ALERTS") == [])
+
+    @pytest.mark.parametrize(
+        ("text", "file", "command"),
+        [
+            ("with Claimlock", "app.py", [sys.executable]),
+            ("Claimlock.fromEnv", "app.mts", ["node"]),
+            ("claimlock.FromEnv", "app.go", ["go", "-C", ROOT / "clients/go", "run"]),
+        ],
+        ids=["python", "typescript", "go"],
+    )
+    def test_connect(self, bare, text, file, command):
+        terminal, code = bare.terminal, block(PAGE, text)
+        terminal.write(file, f"package main\n{GO_IMPORTS}\nfunc main() {{\n{code}}}" if file == "app.go" else code)
+        terminal.run(
+            f"mkdir -p node_modules/@claimlock; ln -sfn {ROOT}/clients/typescript node_modules/@claimlock/client"
+        )
+        assert int(run(*command, terminal.directory / file, env=os.environ | variables(bare))) > 0
 
 
 @pytest.mark.parametrize("language", ["python", "typescript"])
 def test_drill(site, key, language):
     terminal, killed, stuck = site.terminal, f"{key}-1", f"{key}-2"
-    worker = site.start_worker(language, **variables(site), RESUME_DELAY_MS="60000")
+    worker = start_warm_worker(site, language, RESUME_DELAY_MS="60000")
     holds = [site.provider.hold(killed, "charged"), site.provider.hold(stuck, "sending")]
-
-    def pay(each):
-        """Retries as a caller would, because a new process on a busy machine can time out or lose its 2 s lease."""
-        while reply := worker.post(each, runs=1):
-            print(reply.status_code, reply.text)
-            if "Retry-After" not in reply.headers and "LeaseLost" not in reply.text:
-                break
-
     with ThreadPoolExecutor() as threads:
-        threads.map(pay, [killed, stuck])
+        threads.map(lambda each: worker.post(each, runs=1), [killed, stuck])
         until(lambda: all(hold.reached.is_set() for hold in holds))
         worker.kill()
     for hold in holds:
@@ -170,7 +174,7 @@ def test_access(site):
     ("language", "loss"), [("python", "flush"), ("typescript", "flush"), ("go", "failover"), ("java", "failover")]
 )
 def test_redis_loses_its_data(site, key, language, loss):
-    first, second = (site.start_worker(language, **variables(site)) for _ in range(2))
+    first, second = (start_warm_worker(site, language) for _ in range(2))
     if loss == "failover":
         replica = site.start_redis(free_port())
         replica.replicaof("127.0.0.1", site.redis_port)
