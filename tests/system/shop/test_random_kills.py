@@ -70,7 +70,10 @@ class Storm:
         eventually("a purchase", lambda: self.counts["uninterrupted purchases"] > before)
         time.sleep(random.uniform(0, 0.2))
         workers = eventually("a worker", lambda: attempt("pgrep", "--parent", str(self.shop.pid)).stdout.split())
-        os.kill(int(random.choice(workers)), signal.SIGKILL)
+        try:
+            os.kill(int(random.choice(workers)), signal.SIGKILL)
+        except ProcessLookupError:  # The previous victim, which Gunicorn had not yet reaped.
+            return
         self.counts["kills"] += 1
         if self.counts["kills"] % 10 == 5:
             self.books.fake("outage", json={"seconds": 0.5})
@@ -121,9 +124,10 @@ def test_each_charge_has_one_order_or_one_refund(storm, books):
 
 @pytest.mark.parametrize("storm", ["without_resumer"], indirect=True)
 def test_control_without_the_resumer_loses_orders(storm, books):
-    # By this age, its webhooks have come. A short run continues until a kill has left such a payment.
-    stuck = """payments WHERE state = 'paid' AND created_at < now() - interval '10 s'
-        AND id NOT IN (SELECT payment FROM orders)"""
+    # By this age of its function, a payment's webhooks have come. The payment's own age would also match one that is
+    # being fulfilled late. A short run continues until a kill has left such a payment.
+    stuck = """payments WHERE state = 'paid'
+        AND id IN (SELECT key FROM claimlock_unfinished WHERE age > interval '10 s')"""
     with storm.raging():
         while storm.counts["kills"] < KILLS / 5 or not books.count(stuck):
             assert storm.counts["kills"] < KILLS + 200, "no kill interrupted an order"
