@@ -37,6 +37,11 @@ enum Gate {
     Smoke,
 }
 
+/// The prefix of a test's name, by which `.config/nextest.toml` selects it.
+fn tier(in_gate: bool) -> &'static str {
+    if in_gate { "conformance" } else { "matrix" }
+}
+
 const SMOKE_FILES: [&str; 11] = [
     "closing",
     "data_loss",
@@ -51,8 +56,8 @@ const SMOKE_FILES: [&str; 11] = [
     "valid_retries",
 ];
 
-/// The gate also runs these for Java, so that it covers them in every language.
-const LOCK_FILES: [&str; 4] = ["fixed_leases", "hand_over", "lock_names", "stuck_holders"];
+/// The checkout suites that the gate runs in every language.
+const SMOKE_CHECKOUTS: [&str; 3] = ["clients", "resumable", "released_rows"];
 
 /// The other `calls` clients also have a smoke run over Pipeline.
 const UNARY_ONLY: [&str; 2] = ["go", "java"];
@@ -65,7 +70,7 @@ const LIGHTWEIGHT: [&str; 3] = ["rust", "axum", "go"];
 const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
     ("calls", "rust", Gate::Full, &[RUST]),
     ("calls", "typescript", Gate::Full, &["node", "typescript/dist/bundled/driver.js"]),
-    ("calls", "python-async", Gate::Full, &[PYTHON, "python/conformance/driver.py", "--mode", "async"]),
+    ("calls", "python-async", Gate::Smoke, &[PYTHON, "python/conformance/driver.py", "--mode", "async"]),
     ("calls", "python-sync", Gate::Smoke, &[PYTHON, "python/conformance/driver.py", "--mode", "sync"]),
     ("calls", "go", Gate::Full, &[GO, "driver"]),
     ("calls", "java", Gate::Smoke, &[JAVA, "Driver"]),
@@ -123,10 +128,7 @@ fn conformance() -> Vec<Trial> {
                 if pipeline && (suite != "calls" || UNARY_ONLY.contains(&client)) {
                     continue;
                 }
-                let in_gate = (gate == Gate::Full && !pipeline)
-                    || SMOKE_FILES.contains(&&*stem)
-                    || (client == "java" && LOCK_FILES.contains(&&*stem));
-                let tier = if in_gate { "conformance" } else { "matrix" };
+                let tier = tier((gate == Gate::Full && !pipeline) || SMOKE_FILES.contains(&&*stem));
                 let transport = if pipeline { "pipeline" } else { suite };
                 let name = format!("{tier}::{client}::{transport}::{group}");
                 groups
@@ -240,8 +242,15 @@ fn checkout() -> Vec<Trial> {
         pytest("languages", "production", ""),
         pytest("languages", "kills", "resumed or resent"),
     ];
-    for language in ["rust", "typescript", "python", "go", "java"] {
-        let group = format!("conformance::{language}");
+    // Each test starts new services, which takes longest in Python and Java.
+    let languages = [
+        ("rust", Gate::Full),
+        ("typescript", Gate::Full),
+        ("go", Gate::Full),
+        ("python", Gate::Smoke),
+        ("java", Gate::Smoke),
+    ];
+    for (language, gate) in languages {
         let subjects = [
             "clients",
             "resumable",
@@ -251,7 +260,10 @@ fn checkout() -> Vec<Trial> {
             "database_faults",
             "released_rows",
         ];
-        tests.extend(subjects.map(|subject| pytest(&group, subject, language)));
+        tests.extend(subjects.map(|subject| {
+            let tier = tier(gate == Gate::Full || SMOKE_CHECKOUTS.contains(&subject));
+            pytest(&format!("{tier}::{language}"), subject, language)
+        }));
     }
     // `make test-shop` has the long runs, and Chromium.
     let shop = [
