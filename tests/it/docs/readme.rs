@@ -24,10 +24,10 @@ fn figures_match_the_performance_page() {
         cells.split('|').nth(column).unwrap().trim()
     };
     let number = |row: &str, column| cell(row, column).replace(',', "").parse::<f64>().unwrap();
-    let latency = |name: &str| {
-        let micros = number(&format!("Latency added by the {name}"), 1);
-        format!("{:.1} ms in {name}", micros / 1000.0)
-    };
+    let middleware = ["Go", "Spring", "Express", "FastAPI"];
+    let added = |name: &str, column| number(&format!("Latency added by the {name}"), column);
+    let mut ratios = middleware.map(|name| added(name, 4));
+    ratios.sort_by(f64::total_cmp);
     let cpu = |column| number("CPU of all processes", 3) / number("CPU of all processes", column);
     let synced = "Acquire + release/s with `appendfsync always`";
     let figures = [
@@ -37,12 +37,13 @@ fn figures_match_the_performance_page() {
         format!("{} times the throughput", cell(synced, 4)),
         format!("{} times when", cell("Pipelined with", 4)),
         format!("{} µs", cell("Acquire + release p50", 1)),
+        format!("{:.1} to {:.1} times the latency", ratios[0], ratios[3]),
         format!("{} ms", cell("p50 of one caller", 3)),
         format!("{:.1} times the CPU of DBOS", cpu(4)),
         format!("{:.1} times that of Restate", cpu(5)),
         format!("{:.0} times that of hand-written", cpu(1)),
     ];
-    let latencies = ["Go", "Spring", "Express", "FastAPI"].map(latency);
+    let latencies = middleware.map(|name| format!("{:.1} ms in {name}", added(name, 1) / 1000.0));
     let mut text = section(&page("../README.md"), "Performance").replace("\n  ", " ");
     for figure in figures.iter().chain(&latencies) {
         assert!(text.contains(figure), "the README must say {figure:?}");
