@@ -38,7 +38,8 @@ test-rest: ## Lint, types, the clients, the CLI, faults, timing and compatibilit
 		$(MAKE) --no-print-directory gate MISSING_TOOLS="$$missing"
 
 selected-tests: test-needs
-	PROPTEST_CASES=64 $(nextest) default --filterset '$(call client-tests,$(TOOLCHAINS)) | $(FILTER)'
+	PROPTEST_CASES=64 $(nextest) default --ignore-default-filter \
+		--filterset '(default() | test(/^matrix::/)) & ($(call client-tests,$(TOOLCHAINS)) | $(FILTER))'
 
 gate:
 	@scripts/dependency-cache.sh restore

@@ -40,7 +40,7 @@ test-stress: test-needs all-clients ## Floods, storms and long histories.
 test-kills: full-binaries all-clients ## Kill the checkout services of all languages 1,000 times, or KILLS times, and count their effects.
 	RUST_CHECKOUT=$(full-dir)/claimlock-rust-checkout $(pytest-on-binary) tests/system/effects/test_kills.py
 
-test-matrix: test-needs all-clients ## The remaining conformance cases and checkout suites for every client variant.
+test-matrix: test-needs all-clients other-needs ## The conformance cases, checkout suites and examples that are too slow for `test-ci`.
 	$(nextest) matrix $(full)
 
 test-examples: full-binaries clients ## Run the examples and check their results.

@@ -167,6 +167,11 @@ fn across_languages() -> Vec<Trial> {
             .map(|(_, client, _, words)| (*client, words.iter().map(|&word| word.into()).collect()))
             .collect()
     };
+    let docs = |name: &str, selection: &'static str| {
+        Trial::test(name, move || {
+            run(command(PYTHON, "../tests/system/docs").args(["-m", "pytest", "-k", selection]))
+        })
+    };
     vec![
         Trial::test("languages::stress_election", move || {
             let names = ["rust", "typescript", "python-async", "go", "java"];
@@ -174,22 +179,16 @@ fn across_languages() -> Vec<Trial> {
             tokio::runtime::Runtime::new()?.block_on(test);
             Ok(())
         }),
-        Trial::test("languages::generated_stubs", || {
-            run(command(PYTHON, "../tests/system/docs").args([
-                "-m",
-                "pytest",
-                "-k",
-                "not realtime",
-                "--ignore=test_common_jobs.py",
-            ]))
-        }),
-        Trial::test("languages::common_jobs", || {
-            let arguments = ["-m", "pytest", "test_common_jobs.py"];
-            run(command(PYTHON, "../tests/system/docs").args(arguments))
-        }),
-        Trial::test("languages::realtime_generated_stubs", || {
-            run(command(PYTHON, "../tests/system/docs").args(["-m", "pytest", "-k", "realtime"]))
-        }),
+        docs(
+            "languages::generated_stubs",
+            "not (realtime or test_common_jobs.py or test_stub_)",
+        ),
+        docs(
+            "matrix::languages::generated_stubs",
+            "test_stub_ and not realtime",
+        ),
+        docs("languages::common_jobs", "test_common_jobs.py"),
+        docs("languages::realtime_generated_stubs", "realtime"),
         with_server("languages::share_http_keys", async move |server| {
             let services = programs(
                 "http",
@@ -238,8 +237,8 @@ fn checkout() -> Vec<Trial> {
         pytest("python", "incident", ""),
         pytest("languages", "takeover", ""),
         pytest("languages", "traces", ""),
-        pytest("languages", "contention", ""),
-        pytest("languages", "production", ""),
+        pytest("matrix::languages", "contention", ""),
+        pytest("matrix::languages", "production", ""),
         pytest("languages", "kills", "resumed or resent"),
     ];
     // Each test starts new services, which takes longest in Python and Java.
@@ -267,8 +266,8 @@ fn checkout() -> Vec<Trial> {
     }
     // `make test-shop` has the long runs, and Chromium.
     let shop = [
-        ("python::checkout_shop", "python"),
-        ("typescript::checkout_shop", "typescript"),
+        ("matrix::python::checkout_shop", "python"),
+        ("matrix::typescript::checkout_shop", "typescript"),
         ("python::checkout_shop_web", "not (python or typescript)"),
     ];
     tests.extend(shop.map(|(name, selection)| {
