@@ -102,8 +102,10 @@ fn names(prefix: &str) -> [String; 6] {
     ["late", "waiter", "live", "done", "undone", "kept"].map(|name| format!("{prefix}-{name}"))
 }
 
+/// A stall would make the requests outlast `MEDIUM`, or arrive after the pause.
 #[tokio::test]
-async fn expired_requests_are_not_granted() {
+#[ignore = "make test-rest"]
+async fn realtime_expired_requests_are_not_granted() {
     let (f, certificates) = (Fixture::start(Backend::Redis).await, certificates());
     let ca_file = certificates.path().join("ca.pem");
     for ca in [None, Some(ca_file.as_path())] {
