@@ -5,7 +5,7 @@
 --   ARGV[10] the old token   ARGV[11] nonce   ARGV[12] attempt   ARGV[13] 'reserve' or 'commit'
 --   ARGV[14] lease, or 0 for that of the acquisition
 --   for 'commit': ARGV[15] fence   ARGV[16] the highest fence of the new token that the request has seen, or 0
---     ARGV[17] holder   ARGV[18] when the attempt began
+--     ARGV[17] holder   ARGV[18] lock_delay if it has none   ARGV[19] when the attempt began
 -- Votes:
 --   'accepted', proposal: only to 'reserve'
 --   'holding'; to 'reserve' with a proposal, if another request has made this transfer here
@@ -43,7 +43,7 @@ local fence = ARGV[15]
 local attempt_undone, request_undone = unpack(call('HMGET', LOCK, undo_field(nonce, attempt), undo_field(nonce, 0)))
 -- As in quorum_commit.lua. The old token counts as another token, because its renewals copy it.
 local other_at = other_activity(call('HGET', LOCK, '!active'), is_repeat)
-local is_overtaken = math.min(now, ARGV[18]) < other_at and other_at < now
+local is_overtaken = math.min(now, ARGV[19]) < other_at and other_at < now
 local is_rival = is_repeat and grant[FENCE] ~= fence and grant[FENCE] > ARGV[16]
 local is_outdated = not is_repeat and fence <= grant[FENCE]
 if attempt_undone or request_undone or is_overtaken or is_rival or is_outdated then return vote('contended') end
@@ -63,6 +63,7 @@ elseif grant[NONCE] ~= '' then
   grant[NONCE] = RETRIED
 end
 grant[FENCE], grant[ENDS_AT] = fence, math.max(grant[ENDS_AT], now + grant[LEASE])
+if not is_repeat and grant[DELAY] == 0 then grant[DELAY] = math.max(0, math.min(ARGV[18], now + max_lease - grant[ENDS_AT])) end
 call('HSET', LOCK, '!active', pack_activity(other_at))
 reservation = nil
 raise_mark(fence)

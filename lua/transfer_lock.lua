@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Moves a live grant to a new token. Waiters never see the lock free. shared/lock_record.lua has the keys.
 --   ARGV[4] the token that holds the lock   ARGV[5] the new token   ARGV[6] nonce of the call   ARGV[7] holder
---   ARGV[8] lease, ms; '' for that of the acquisition   ARGV[9] the call's origin, or ''
+--   ARGV[8] lease, ms; '' for that of the acquisition   ARGV[9] the call's origin, or ''   ARGV[10] lock_delay if it has none, ms
 -- Returns after {now,
 --   'acquired', already_held, fence, lease_end, hold_until, lock_delay, mode, max_holders}
 --   'lost', reason}: NOT_FOUND, RELEASED, TAKEN_OVER, LEASE_OVER, FORCED, ADOPTED
@@ -30,6 +30,7 @@ if is_new then
   h = {unpack(source)}
   h[FENCE], h[NONCE], h[HOLDER] = mint(tonumber(redis.call('HGET', SPENT, LAST_FENCE) or source[FENCE])), nonce, ARGV[7]
   if ARGV[8] ~= '' then h[LEASE] = ARGV[8] * 1000 end
+  if h[DELAY] == 0 then h[DELAY] = ARGV[10] * 1000 end
   h[ORIGIN], h[SOURCE_TOKEN], h[SOURCE] = ARGV[9] ~= '' and ARGV[9], from, source
   redis.call('HSET', SPENT, LAST_FENCE, text(h[FENCE]))
   if h[LIMIT] > 0 then redis.call('ZADD', LIMITS, h[LIMIT], token) end

@@ -75,6 +75,7 @@ func (c *Client) AdoptLockWith(ctx context.Context, ticket string, options Adopt
 		Tenant: cmp.Or(fields[1], c.tenant), Resource: fields[5], FromLockToken: fields[4], LockToken: rand.Text(),
 		Holder: cmp.Or(options.Holder, defaultHolder), Lease: durationpb.New(duration),
 	}
+	_, request.DefaultLockDelay = LockOptions{FixedLease: !options.Renew}.delays()
 	l := &Lock{Token: request.LockToken, shared: fields[2] == "shared"}
 	l.lease = &lease{
 		client:     c,

@@ -42,7 +42,8 @@ impl Store {
                     .arg(nonce.as_bytes())
                     .arg(request.holder.as_str())
                     .arg(optional(request.lease.map(|lease| lease.millis())))
-                    .arg(trace::current_origin().as_bytes());
+                    .arg(trace::current_origin().as_bytes())
+                    .arg(request.default_lock_delay.millis().get());
             })
             .await?;
         match reply.kind.as_str() {

@@ -3,7 +3,7 @@
 use crate::failure::{Failure, FailureKind};
 use crate::held_lock::HeldLock;
 use crate::lease_events::Loss;
-use crate::lock::{Lock, Mode};
+use crate::lock::{DEFAULT_LOCK_DELAY, Lock, Mode};
 use crate::pending_grant::{PendingGrant, WaitBudget, is_stale};
 use crate::proto::transfer_lock_response::Outcome;
 use crate::proto::{LockMode, TransferLockRequest};
@@ -38,8 +38,8 @@ impl Adoption {
         self
     }
 
-    /// Renews the lease in the background. By default it stays [fixed](Lock::fixed_lease). Either
-    /// way, the lock keeps the [`Lock::lock_delay`] with which it was acquired.
+    /// Renews the lease in the background. By default it stays [fixed](Lock::fixed_lease). A renewed
+    /// lock that has no [`Lock::lock_delay`] gets the default one.
     pub fn renew(mut self, renew: bool) -> Self {
         self.renew = renew;
         self
@@ -117,6 +117,7 @@ impl Client {
             holder: message.holder.clone(),
             lease: message.lease,
             roll_back: false,
+            default_lock_delay: options.renew.then(|| time::to_wire(DEFAULT_LOCK_DELAY)),
         };
         let mut pending = PendingGrant::new(self, true, roll_back(self.clone(), transfer.clone()));
         let (no_wait, mut was_granted) = (WaitBudget::for_lock(Duration::ZERO), false);

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time for a holder that has lost its lease to stop, before its successor starts.
-const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(5);
 /// Also covers the time that the holder needs to notice the broken connection.
 const END_ON_CLOSE_LOCK_DELAY: Duration = Duration::from_secs(10);
 

@@ -21,7 +21,7 @@ import { newToken } from "./lease/tokens.js";
 import { formatTicket, parseTicket } from "./lock-ticket.js";
 import { toLeaseLost, unknownOutcome } from "./transport/failure.js";
 import { copyError, type RpcOptions } from "./transport/rpc-client.js";
-import { lockHolder, lockName, lockRequest } from "./transport/wire.js";
+import { DEFAULT_LOCK_DELAY, lockHolder, lockName, lockRequest } from "./transport/wire.js";
 import type { AdoptOptions, CallOptions, FixedLock, LockOptions } from "./types.js";
 import { CALL_OPTIONS, checkOptions } from "./util/check-options.js";
 import { invalid } from "./util/invalid-argument.js";
@@ -81,11 +81,12 @@ export async function adopt(context: Context, ticket: string, options: AdoptOpti
   checkOptions("adoptLock", options, ["holder", "lease", "renew", ...CALL_OPTIONS]);
   const { rpc, background } = context;
   const { tenant, resource, token, mode, lease } = parseTicket(ticket);
-  // Even a renewed lock keeps the ticket's lock delay, so it must not get the default one.
+  // The message has no default delay, or a renewal could reduce a delay that the ticket's holder chose.
   const terms = { mode, holder: options.holder, lease: options.lease ?? lease, renew: false };
   const message = lockRequest(resource, terms, tenant || rpc.settings.tenant, newToken());
   const transfer = { ...nameOf(message), fromLockToken: token, holder: message.holder, lease: message.lease };
-  const request = create(transferLock.input, transfer);
+  const defaultLockDelay = toWire(options.renew ? DEFAULT_LOCK_DELAY.renewed : undefined, "lockDelay");
+  const request = create(transferLock.input, { ...transfer, defaultLockDelay });
   const adopted = await untilClosed(context, options.signal, (signal) =>
     requestWithRollback(
       background,

@@ -90,6 +90,8 @@ pub struct TransferLock {
     pub holder: Holder,
     /// New lease duration, counted from now; `None` reuses the acquisition's.
     pub lease: Option<LockLease>,
+    /// The lock delay if the lock has none.
+    pub default_lock_delay: LockDelay,
 }
 
 impl TransferLock {

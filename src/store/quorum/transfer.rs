@@ -174,7 +174,8 @@ impl Attempt<'_> {
                 .number(request.lease.map_or(0, |lease| lease.millis().get() * 1000))
                 .number(fence)
                 .number(seen_fence)
-                .arg(request.holder.as_str());
+                .arg(request.holder.as_str())
+                .number(request.default_lock_delay.millis().get() * 1000);
         });
         call.since(self.began)
     }

@@ -189,7 +189,7 @@ impl Replay {
             }
             ("commit_transfer", &[fence, seen]) => {
                 let [fence, seen] = [fence, seen].map(|fence| BASE_FENCE + fence);
-                let grant = format!("#0,#{fence},#{seen},holder,#{began}");
+                let grant = format!("#0,#{fence},#{seen},holder,#0,#{began}");
                 ("transfer", format!("0,{request},#1,commit,{grant}"))
             }
             ("undo_transfer", [0]) => (action, format!("0,{request},#1,#1")),

@@ -35,7 +35,7 @@ setters! {
     SetWait: wait(Duration) = proto_duration, ClaimRequest, AcquireLockRequest;
     SetHoldAtLeast: hold_at_least(Duration) = proto_duration, AcquireLockRequest;
     SetLockDelay: lock_delay(Duration) = proto_duration, AcquireLockRequest;
-    SetDefaultLockDelay: default_lock_delay(Duration) = proto_duration, AcquireLockRequest;
+    SetDefaultLockDelay: default_lock_delay(Duration) = proto_duration, AcquireLockRequest, TransferLockRequest;
     SetRetention: retention(Duration) = proto_duration, ClaimRequest, CompleteRequest;
     SetResponseRetention: response_retention(Duration) = proto_duration, CompleteRequest;
     SetResponse: response(Option<StoredResponse>) = identity, CompleteRequest;

@@ -63,11 +63,14 @@
     - {do: tryLock, with: {as: b, resource: ends, leaseMs: 3000, endOnClose: true}, ok: {outcome: acquired}}
     - {do: tryLock, with: {as: c, resource: zero, leaseMs: 3000, lockDelayMs: 0}, ok: {outcome: acquired}}
     - {do: tryLock, with: {as: d, resource: fixed, leaseMs: 3000, renew: false}, ok: {outcome: acquired}}
+    - {direct: AcquireLock, with: {resource: adopted, lockToken: handed-over-token, lease: 3s}, ok: {acquired: {$present: true}}}
+    - {do: adopt, with: {as: e, ticket: "lock1:default:exclusive:3000:handed-over-token:adopted", renew: true}, ok: {outcome: acquired}}
     - driver: kill
     - {direct: GetLock, with: {resource: ends}, eventually: {lock: {freeIn: {$above: 5000}}}}
     - {direct: GetLock, with: {resource: renewed}, eventually: &delayed {lock: {freeIn: {$all: [{$above: 0}, {$atMost: 5000}]}}}}
     - {direct: GetLock, with: {resource: group}, eventually: *delayed}
     - {direct: GetLock, with: {resource: leader}, eventually: *delayed}
+    - {direct: GetLock, with: {resource: adopted}, eventually: *delayed}
     - {direct: GetLock, with: {resource: zero}, within: 3500, eventually: {lock: {$absent: true}}}
     - {direct: GetLock, with: {resource: fixed}, within: 3500, eventually: {lock: {$absent: true}}}
 

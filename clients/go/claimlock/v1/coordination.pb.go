@@ -2596,9 +2596,12 @@ type TransferLockRequest struct {
 	// Cancels the transfer with these tokens, for a caller that never received its response. If the
 	// transfer took effect and lock_token has not renewed since, from_lock_token holds the lock
 	// again. In any case, a delayed transfer to lock_token can no longer succeed.
-	RollBack      bool `protobuf:"varint,7,opt,name=roll_back,json=rollBack,proto3" json:"roll_back,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RollBack bool `protobuf:"varint,7,opt,name=roll_back,json=rollBack,proto3" json:"roll_back,omitempty"`
+	// The lock delay if the lock has none, for a new holder that renews the lease. On a lock quorum,
+	// it is reduced to fit the maximum lease. Default 0; at most 60 s.
+	DefaultLockDelay *durationpb.Duration `protobuf:"bytes,8,opt,name=default_lock_delay,json=defaultLockDelay,proto3" json:"default_lock_delay,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *TransferLockRequest) Reset() {
@@ -2678,6 +2681,13 @@ func (x *TransferLockRequest) GetRollBack() bool {
 		return x.RollBack
 	}
 	return false
+}
+
+func (x *TransferLockRequest) GetDefaultLockDelay() *durationpb.Duration {
+	if x != nil {
+		return x.DefaultLockDelay
+	}
+	return nil
 }
 
 type TransferLockResponse struct {
@@ -2761,8 +2771,8 @@ type isTransferLockResponse_Outcome interface {
 }
 
 type TransferLockResponse_Acquired struct {
-	// The grant has a higher fencing token, and the same mode, max_holders, lock_delay and end of
-	// hold_at_least. A retry returns the same grant.
+	// The grant has a higher fencing token, and the same mode, max_holders and end of hold_at_least.
+	// It keeps any lock_delay. A retry returns the same grant.
 	Acquired *LockAcquired `protobuf:"bytes,1,opt,name=acquired,proto3,oneof"`
 }
 
@@ -4391,7 +4401,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
 	"\aoutcome\">\n" +
 	"\bReleased\x122\n" +
-	"\afree_in\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06freeIn\"\xf6\x01\n" +
+	"\afree_in\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06freeIn\"\xbf\x02\n" +
 	"\x13TransferLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12&\n" +
@@ -4400,7 +4410,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"lock_token\x18\x04 \x01(\tR\tlockToken\x12\x16\n" +
 	"\x06holder\x18\x05 \x01(\tR\x06holder\x12/\n" +
 	"\x05lease\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x12\x1b\n" +
-	"\troll_back\x18\a \x01(\bR\brollBack\"\xc2\x01\n" +
+	"\troll_back\x18\a \x01(\bR\brollBack\x12G\n" +
+	"\x12default_lock_delay\x18\b \x01(\v2\x19.google.protobuf.DurationR\x10defaultLockDelay\"\xc2\x01\n" +
 	"\x14TransferLockResponse\x128\n" +
 	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12(\n" +
 	"\x04lost\x18\x02 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lost\x12;\n" +
@@ -4678,71 +4689,72 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	35,  // 51: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
 	51,  // 52: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
 	51,  // 53: claimlock.v1.TransferLockRequest.lease:type_name -> google.protobuf.Duration
-	23,  // 54: claimlock.v1.TransferLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
-	35,  // 55: claimlock.v1.TransferLockResponse.lost:type_name -> claimlock.v1.Lost
-	33,  // 56: claimlock.v1.TransferLockResponse.rolled_back:type_name -> claimlock.v1.RolledBack
-	51,  // 57: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
-	3,   // 58: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
-	37,  // 59: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
-	51,  // 60: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
-	38,  // 61: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
-	39,  // 62: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
-	37,  // 63: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
-	34,  // 64: claimlock.v1.KeepAliveResponse.renewed:type_name -> claimlock.v1.Renewed
-	35,  // 65: claimlock.v1.KeepAliveResponse.lost:type_name -> claimlock.v1.Lost
-	41,  // 66: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
-	42,  // 67: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
-	46,  // 68: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
-	51,  // 69: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
-	51,  // 70: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
-	4,   // 71: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
-	13,  // 72: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
-	15,  // 73: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
-	18,  // 74: claimlock.v1.PipelineRequest.abandon:type_name -> claimlock.v1.AbandonRequest
-	21,  // 75: claimlock.v1.PipelineRequest.acquire_lock:type_name -> claimlock.v1.AcquireLockRequest
-	26,  // 76: claimlock.v1.PipelineRequest.renew_lock:type_name -> claimlock.v1.RenewLockRequest
-	28,  // 77: claimlock.v1.PipelineRequest.release_lock:type_name -> claimlock.v1.ReleaseLockRequest
-	44,  // 78: claimlock.v1.PipelineRequest.cancel:type_name -> claimlock.v1.CancelCall
-	46,  // 79: claimlock.v1.PipelineResponse.error:type_name -> claimlock.v1.CallError
-	5,   // 80: claimlock.v1.PipelineResponse.claim:type_name -> claimlock.v1.ClaimResponse
-	14,  // 81: claimlock.v1.PipelineResponse.renew_claim:type_name -> claimlock.v1.RenewClaimResponse
-	16,  // 82: claimlock.v1.PipelineResponse.complete:type_name -> claimlock.v1.CompleteResponse
-	19,  // 83: claimlock.v1.PipelineResponse.abandon:type_name -> claimlock.v1.AbandonResponse
-	22,  // 84: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
-	27,  // 85: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
-	29,  // 86: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
-	51,  // 87: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
-	47,  // 88: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
-	48,  // 89: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
-	51,  // 90: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
-	25,  // 91: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
-	4,   // 92: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
-	13,  // 93: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
-	15,  // 94: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
-	18,  // 95: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
-	21,  // 96: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
-	26,  // 97: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
-	28,  // 98: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
-	31,  // 99: claimlock.v1.CoordinationService.TransferLock:input_type -> claimlock.v1.TransferLockRequest
-	36,  // 100: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
-	43,  // 101: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
-	49,  // 102: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
-	5,   // 103: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
-	14,  // 104: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
-	16,  // 105: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
-	19,  // 106: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
-	22,  // 107: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
-	27,  // 108: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
-	29,  // 109: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
-	32,  // 110: claimlock.v1.CoordinationService.TransferLock:output_type -> claimlock.v1.TransferLockResponse
-	40,  // 111: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
-	45,  // 112: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
-	50,  // 113: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
-	103, // [103:114] is the sub-list for method output_type
-	92,  // [92:103] is the sub-list for method input_type
-	92,  // [92:92] is the sub-list for extension type_name
-	92,  // [92:92] is the sub-list for extension extendee
-	0,   // [0:92] is the sub-list for field type_name
+	51,  // 54: claimlock.v1.TransferLockRequest.default_lock_delay:type_name -> google.protobuf.Duration
+	23,  // 55: claimlock.v1.TransferLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
+	35,  // 56: claimlock.v1.TransferLockResponse.lost:type_name -> claimlock.v1.Lost
+	33,  // 57: claimlock.v1.TransferLockResponse.rolled_back:type_name -> claimlock.v1.RolledBack
+	51,  // 58: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
+	3,   // 59: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
+	37,  // 60: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
+	51,  // 61: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
+	38,  // 62: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
+	39,  // 63: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
+	37,  // 64: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
+	34,  // 65: claimlock.v1.KeepAliveResponse.renewed:type_name -> claimlock.v1.Renewed
+	35,  // 66: claimlock.v1.KeepAliveResponse.lost:type_name -> claimlock.v1.Lost
+	41,  // 67: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
+	42,  // 68: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
+	46,  // 69: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
+	51,  // 70: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
+	51,  // 71: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
+	4,   // 72: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
+	13,  // 73: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
+	15,  // 74: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
+	18,  // 75: claimlock.v1.PipelineRequest.abandon:type_name -> claimlock.v1.AbandonRequest
+	21,  // 76: claimlock.v1.PipelineRequest.acquire_lock:type_name -> claimlock.v1.AcquireLockRequest
+	26,  // 77: claimlock.v1.PipelineRequest.renew_lock:type_name -> claimlock.v1.RenewLockRequest
+	28,  // 78: claimlock.v1.PipelineRequest.release_lock:type_name -> claimlock.v1.ReleaseLockRequest
+	44,  // 79: claimlock.v1.PipelineRequest.cancel:type_name -> claimlock.v1.CancelCall
+	46,  // 80: claimlock.v1.PipelineResponse.error:type_name -> claimlock.v1.CallError
+	5,   // 81: claimlock.v1.PipelineResponse.claim:type_name -> claimlock.v1.ClaimResponse
+	14,  // 82: claimlock.v1.PipelineResponse.renew_claim:type_name -> claimlock.v1.RenewClaimResponse
+	16,  // 83: claimlock.v1.PipelineResponse.complete:type_name -> claimlock.v1.CompleteResponse
+	19,  // 84: claimlock.v1.PipelineResponse.abandon:type_name -> claimlock.v1.AbandonResponse
+	22,  // 85: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
+	27,  // 86: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
+	29,  // 87: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
+	51,  // 88: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
+	47,  // 89: claimlock.v1.CallError.invalid_fields:type_name -> claimlock.v1.InvalidFields
+	48,  // 90: claimlock.v1.InvalidFields.fields:type_name -> claimlock.v1.InvalidField
+	51,  // 91: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
+	25,  // 92: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
+	4,   // 93: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
+	13,  // 94: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
+	15,  // 95: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
+	18,  // 96: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
+	21,  // 97: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
+	26,  // 98: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
+	28,  // 99: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
+	31,  // 100: claimlock.v1.CoordinationService.TransferLock:input_type -> claimlock.v1.TransferLockRequest
+	36,  // 101: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
+	43,  // 102: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
+	49,  // 103: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
+	5,   // 104: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
+	14,  // 105: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
+	16,  // 106: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
+	19,  // 107: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
+	22,  // 108: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
+	27,  // 109: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
+	29,  // 110: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
+	32,  // 111: claimlock.v1.CoordinationService.TransferLock:output_type -> claimlock.v1.TransferLockResponse
+	40,  // 112: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
+	45,  // 113: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
+	50,  // 114: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
+	104, // [104:115] is the sub-list for method output_type
+	93,  // [93:104] is the sub-list for method input_type
+	93,  // [93:93] is the sub-list for extension type_name
+	93,  // [93:93] is the sub-list for extension extendee
+	0,   // [0:93] is the sub-list for field type_name
 }
 
 func init() { file_claimlock_v1_coordination_proto_init() }

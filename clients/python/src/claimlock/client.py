@@ -242,7 +242,8 @@ class Claimlock(BaseClient):
         """Takes over a lock with the ticket from :meth:`HeldLock.hand_over`. Only one adopter of a ticket succeeds.
 
         The lock gets a new token and a higher fencing token, and keeps its ``lock_delay``. The lease is by default the
-        ticket's, and stays fixed unless ``renew`` is set. :class:`LockRequest` describes the options.
+        ticket's, and stays fixed unless ``renew`` is set. A renewed lock that has no delay gets the default one.
+        :class:`LockRequest` describes the options.
 
         Raises:
             ValueError: the ticket is malformed.

@@ -30,7 +30,7 @@ const CLAIM_OPTIONS = [
 ];
 const MIDDLEWARE_OPTIONS = ["disconnected"];
 /** The time for a holder that is cut off to stop. A lease that ends on disconnect ends before its holder notices. */
-const DEFAULT_LOCK_DELAY = { renewed: 5000, endOnClose: 10_000 };
+export const DEFAULT_LOCK_DELAY = { renewed: 5000, endOnClose: 10_000 };
 const DEFAULT_HOLDER = `${hostName().replace(/[^ -~]/g, "?")} pid ${process.pid}`;
 
 function hostName(): string {

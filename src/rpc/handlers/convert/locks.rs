@@ -206,6 +206,10 @@ pub(in crate::rpc) fn transfer(
     let token = violations.check("lock_token", token);
     let holder = violations.check("holder", Holder::parse(request.holder));
     let lease = violations.check("lease", optional(request.lease, LockLease::parse));
+    let default_lock_delay = violations.check(
+        "default_lock_delay",
+        zero_if_unset(request.default_lock_delay, LockDelay::parse),
+    );
     let parts = || {
         Some(TransferLock {
             id: id?,
@@ -213,6 +217,7 @@ pub(in crate::rpc) fn transfer(
             token: token?,
             holder: holder?,
             lease: lease?,
+            default_lock_delay: default_lock_delay?,
         })
     };
     violations.finish(parts())

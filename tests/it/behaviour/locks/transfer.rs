@@ -67,22 +67,28 @@ async fn needs_a_live_holder(backend: Backend) {
 }
 
 #[behaviour(locks)]
-async fn keeps_the_delay_and_minimum_hold(backend: Backend) {
+async fn has_a_delay_and_keeps_the_minimum_hold(backend: Backend) {
     let mut f = frozen(backend).await;
     let request = |resource| acquire(resource, "web").lease(LEASE);
     f.call(request("delay").lock_delay(DELAY)).await.acquired();
     f.call(request("hold").hold_at_least(HOLD)).await.acquired();
+    f.call(request("default")).await.acquired();
     f.elapse(LEASE / 2).await;
-    for resource in ["delay", "hold"] {
-        f.call(transfer(resource, "web", "a")).await.acquired();
+    for (resource, default) in [("delay", DELAY / 2), ("default", DELAY), ("hold", DELAY)] {
+        let adoption = transfer(resource, "web", "a").default_lock_delay(default);
+        f.call(adoption).await.acquired();
     }
     let released = f.call(release("hold", "a")).await.released();
     assert_left(released.free_in, HOLD.saturating_sub(LEASE / 2));
     // The adopter has crashed.
     f.elapse((LEASE + DELAY).saturating_sub(ms(5))).await;
-    f.call(acquire("delay", "b")).await.held();
+    for resource in ["delay", "default"] {
+        f.call(acquire(resource, "b")).await.held();
+    }
     f.elapse(ms(5)).await;
-    f.call(acquire("delay", "b")).await.acquired();
+    for resource in ["delay", "default"] {
+        f.call(acquire(resource, "b")).await.acquired();
+    }
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use crate::support::cases::cases;
 use crate::support::failures::invalid;
 use crate::support::outcome::Request as _;
 use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, release, renew_lock, share};
+use crate::support::requests::{acquire, release, renew_lock, share, transfer};
 use crate::support::shell::Shell;
 use crate::support::stores::wait_for_vote;
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
@@ -84,7 +84,11 @@ async fn default_delay_fits_the_limit() {
     f.call(delayed("acquired", MAX_LEASE)).await.acquired();
     f.call(delayed("renewed", secs(100))).await.acquired();
     f.call(renewal("renewed", MAX_LEASE)).await.renewed();
-    for resource in ["acquired", "renewed"] {
+    let ticket = acquire("adopted", "web").lease(MAX_LEASE);
+    f.call(ticket).await.acquired();
+    let adoption = transfer("adopted", "web", "a").default_lock_delay(secs(60));
+    f.call(adoption).await.acquired();
+    for resource in ["acquired", "renewed", "adopted"] {
         // A plain renewal is rejected if the stored delay does not fit.
         f.call(renew_for(resource, "a", MAX_LEASE)).await.renewed();
     }

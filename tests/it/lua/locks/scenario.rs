@@ -115,7 +115,7 @@ impl Scenario {
             ["undo", call] => (UNDO, strings(&[call.trim_end_matches('\''), call])),
             ["transfer", from, call] => {
                 let token = call.trim_end_matches('\'');
-                let arguments = strings(&[from, token, call, token, "", ""]);
+                let arguments = strings(&[from, token, call, token, "", "", "0"]);
                 ("transfer_lock", arguments)
             }
             [verb @ ("return" | "cancel"), from, call] => {

@@ -406,7 +406,7 @@ class Released(_message.Message):
     def __init__(self, free_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class TransferLockRequest(_message.Message):
-    __slots__ = ("tenant", "resource", "from_lock_token", "lock_token", "holder", "lease", "roll_back")
+    __slots__ = ("tenant", "resource", "from_lock_token", "lock_token", "holder", "lease", "roll_back", "default_lock_delay")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     RESOURCE_FIELD_NUMBER: _ClassVar[int]
     FROM_LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +414,7 @@ class TransferLockRequest(_message.Message):
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
     ROLL_BACK_FIELD_NUMBER: _ClassVar[int]
+    DEFAULT_LOCK_DELAY_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     resource: str
     from_lock_token: str
@@ -421,7 +422,8 @@ class TransferLockRequest(_message.Message):
     holder: str
     lease: _duration_pb2.Duration
     roll_back: bool
-    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., from_lock_token: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., roll_back: _Optional[bool] = ...) -> None: ...
+    default_lock_delay: _duration_pb2.Duration
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., from_lock_token: _Optional[str] = ..., lock_token: _Optional[str] = ..., holder: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., roll_back: _Optional[bool] = ..., default_lock_delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class TransferLockResponse(_message.Message):
     __slots__ = ("acquired", "lost", "rolled_back")

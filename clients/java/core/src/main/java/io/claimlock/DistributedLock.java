@@ -19,7 +19,7 @@ import java.util.UUID;
 
 /** A held lock. It is not reentrant, and any thread may close it. */
 public final class DistributedLock extends Lease implements Fenceable {
-  private static final Duration DEFAULT_DELAY = Duration.ofSeconds(5);
+  static final Duration DEFAULT_DELAY = Duration.ofSeconds(5);
 
   /** Longer, because the server may notice a broken connection before the holder does. */
   private static final Duration END_ON_CLOSE_DELAY = Duration.ofSeconds(10);

@@ -4,6 +4,7 @@ import io.claimlock.v1.AcquireLockRequest;
 import io.claimlock.v1.CoordinationServiceGrpc;
 import io.claimlock.v1.TransferLockRequest;
 import io.claimlock.v1.TransferLockResponse;
+import java.time.Duration;
 import java.util.UUID;
 
 /** Moves the lock of a ticket to a new token. */
@@ -29,6 +30,8 @@ final class LockTransfer {
             .setLockToken(lock.getLockToken())
             .setHolder(DefaultHolder.ifEmpty(options.holder))
             .setLease(lock.getLease())
+            .setDefaultLockDelay(
+                Durations.toProto(options.renews ? DistributedLock.DEFAULT_DELAY : Duration.ZERO))
             .build();
   }
 
