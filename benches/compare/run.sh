@@ -146,7 +146,7 @@ done
 redis() { redis-cli -s "$dir/redis$side.sock" "$@"; }
 start_redis() {
   mkdir "$dir/redis$side"
-  # As in the embedded server. It is emptied often enough not to need a shorter file.
+  # The append-only file is emptied often enough not to need a rewrite.
   redis-server --port 0 --unixsocket "$dir/redis$side.sock" --save '' --appendonly yes --auto-aof-rewrite-percentage 0 \
     --dir "$dir/redis$side" --logfile "$dir/redis$side/log" &
   children+=($!)

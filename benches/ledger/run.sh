@@ -13,7 +13,7 @@
 #   2. a replay from Redis, and one right after Redis was emptied, against one without a ledger
 #   3. Claim + Complete while a million expired rows are swept, against the same while nobody sweeps
 #
-# PostgreSQL runs with fsync on, and Redis with an append-only file, as they do by default and in the embedded server. Needs
+# PostgreSQL runs with fsync on, and Redis with an append-only file that it syncs once a second. Needs
 # PostgreSQL's server and pgbench, redis-server, redis-cli, jq, and a user "postgres" where it is run by root. CLAIMLOCK names a
 # program to measure in place of this folder's own; CONNECTIONS and CALLERS are those of the service, and ROUNDS, SECONDS_EACH, KEYS
 # and EXPIRED can be set too. POSTGRES_FLAGS and BENCH_FLAGS add flags to postgres and to the Claim + Complete benchmark.
