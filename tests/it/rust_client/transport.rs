@@ -63,9 +63,11 @@ async fn oversized_message_is_not_sent() {
     drop(begin(&t.direct, &take_over("k")).await);
 }
 
-/// The server allows 1,000 streams per connection.
+/// The server allows 1,000 streams per connection. On a busy machine, so many calls would delay a
+/// keep-alive ping past its timeout.
 #[tokio::test]
-async fn waiters_do_not_block_other_calls() {
+#[ignore = "make test-rest"]
+async fn realtime_waiters_do_not_block_other_calls() {
     let t = Proxied::start().await;
     let _disk = acquire(&t.client, &Lock::new("disk").lease(HOUR)).await;
     let other = acquire(&t.direct, &Lock::new("other").lease(HOUR)).await;
