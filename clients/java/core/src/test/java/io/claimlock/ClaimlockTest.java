@@ -319,8 +319,9 @@ class ClaimlockTest {
     var job = LockOptions.resource("open").lease(Duration.ofMinutes(10)).lockDelay(Duration.ZERO);
     try (var closing = new Claimlock(server.settings())) {
       var lock = closing.lock(job.endOnClose());
-      long granted = lock.renewer.clock.validUntil();
-      while (lock.renewer.clock.validUntil() == granted) {
+      // Sending the first renewal lowers this time. Only a response on the stream raises it.
+      long previous = Long.MAX_VALUE;
+      for (long until; (until = lock.renewer.clock.validUntil()) <= previous; previous = until) {
         Thread.sleep(10);
       }
       lock.renew();
