@@ -19,9 +19,9 @@ pub(super) enum Readiness {
     /// Redis is unavailable, and there is no ledger or its backfill is incomplete.
     RedisUnavailable,
     LedgerUnavailable,
-    /// The server is checking whether the ledger has replaced another.
+    /// The server is checking the ledger, or waits for instances without one to stop.
     LedgerUnchecked,
-    /// It has, and no operator has confirmed that.
+    /// The ledger has replaced another, and no operator has confirmed that.
     LedgerUnconfirmed,
     /// A JWT issuer's keys have not been fetched since startup.
     JwksUnavailable,

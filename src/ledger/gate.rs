@@ -73,7 +73,7 @@ impl Ledger {
         match *self.0.gate.borrow() {
             Gate::Open => Ok(()),
             Gate::Checking => Err(unavailable(
-                "still checking whether the ledger was replaced",
+                "still checking whether the ledger was replaced, or instances without it are running",
             )),
             Gate::Refused => Err(self.refusal()),
         }

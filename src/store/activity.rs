@@ -3,6 +3,7 @@
 //!
 //! A request only increments a counter in memory, and heartbeats publish the counters. An instance
 //! may crash before its next heartbeat, so the end of its heartbeats also counts as activity.
+//! Instances with a ledger send none.
 
 use super::retry::until;
 use super::scan::partial_deadline;
@@ -120,6 +121,25 @@ impl Store {
         until(deadline, written).await?.map_err(unavailable)?;
         self.activity.is_announced.store(true, Relaxed);
         Ok(now)
+    }
+
+    /// Whether an instance without a ledger is running. A process that exits loses its subscription
+    /// at once, whereas that of a failed host outlasts its heartbeats.
+    pub(crate) async fn has_instance_without_ledger(
+        &self,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        let key = keys::ACTIVITY;
+        let all: HashMap<String, String> = self.query(key, &Cmd::hgetall(key), deadline).await?;
+        let (now, _) = self.time_interval(Instant::now());
+        for (id, entry) in all {
+            let (time, _, _): (i64, u64, u64) = serde_json::from_str(&entry).unwrap_or_default();
+            let age = Duration::from_micros(now.abs_diff(time));
+            if age < STOPPED_AFTER && self.is_subscribed(&id, deadline).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub(crate) async fn read_activity(&self, deadline: Instant) -> Result<Activity, Failure> {

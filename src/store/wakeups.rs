@@ -7,12 +7,13 @@ use super::commands::{self, timeout_error};
 use super::topology::Layout;
 use super::topology::node::Node;
 use super::{Store, keys};
+use claimlock_domain::failure::Failure;
 use claimlock_domain::lease::{LeaseName, LossReason};
 use claimlock_domain::name::{ClaimId, LockId};
 use claimlock_domain::token::{ClaimToken, LockToken};
 use futures_util::StreamExt as _;
 use redis::aio::PubSub;
-use redis::{Msg, RedisError};
+use redis::{Cmd, Msg, RedisError};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -129,6 +130,19 @@ impl Store {
         let is_test = |message: Msg| ready(message.get_payload_bytes() == TEST_MESSAGE);
         connection.on_message().any(is_test).await;
         Ok(connection)
+    }
+
+    /// Whether the instance with this ID is subscribed. In a cluster, PUBLISH counts only the
+    /// subscribers of the node that runs it.
+    pub(super) async fn is_subscribed(&self, id: &str, deadline: Instant) -> Result<bool, Failure> {
+        let publish = Cmd::publish(format!("{}{id}", keys::CHANNEL), "");
+        let layout = self.topology.layout();
+        for key in layout.nodes.iter().filter_map(|it| layout.probe_key(it)) {
+            if self.query::<u64>(&key, &publish, deadline).await? > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Forwards messages until the subscription ends.

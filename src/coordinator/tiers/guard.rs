@@ -5,6 +5,7 @@
 use super::import::RETRY_DELAY;
 use super::{FOREIGN_ENTRY_LOG_INTERVAL, MAX_EPOCH, Tiers};
 use crate::ledger::{Gate, Identity};
+use claimlock_common::log_throttle::LogThrottle;
 use claimlock_domain::data_loss::LEDGER;
 use claimlock_domain::failure::Failure;
 use claimlock_domain::name::ClaimId;
@@ -53,6 +54,10 @@ impl Tiers {
             let losses = &self.store.losses;
             losses.send_modify(|known| known.add_once(LEDGER, &ledger.id.to_be_bytes()));
         }
+        // Not after a restore or a replacement, which must be reported even if Redis is unavailable.
+        if ledger.lost_before == 0 && !*has_served && self.needs_import().await {
+            self.wait_for_instances_without_ledger().await;
+        }
         let advice = self.ledger.replacement_advice();
         let had_served = *has_served;
         if !self.ledger.requires_confirmation() {
@@ -95,6 +100,24 @@ impl Tiers {
     pub(in crate::coordinator) async fn wait_until_checked(&self) {
         let is_current = |id: &Option<i64>| id.is_some() && *id == self.ledger.id();
         drop(self.checked_id.subscribe().wait_for(is_current).await);
+    }
+
+    /// Those instances would grant the same keys in Redis, and the import would miss them.
+    async fn wait_for_instances_without_ledger(&self) {
+        let log = LogThrottle::new(1, FOREIGN_ENTRY_LOG_INTERVAL);
+        loop {
+            let check = self.store.has_instance_without_ledger(self.step_deadline());
+            match check.await {
+                Ok(false) => return,
+                Ok(true) if log.admit().is_some() => tracing::warn!(
+                    "waiting for instances without a ledger to stop, because they would grant the \
+                     same keys; stop all that use this redis database"
+                ),
+                Ok(true) => {}
+                Err(failure) => tracing::debug!(?failure, "check for instances failed; retrying"),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     async fn needs_import(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use super::common::*;
 use crate::support::requests::{proto_duration, renew_lock};
-use crate::support::service::patient;
+use crate::support::service::{http_status, patient};
 
 /// More than one page of the import.
 const COMPLETED: usize = 250;
@@ -97,6 +97,41 @@ async fn every_state_survives_redis() {
         attempt: 2,
         ..FIRST
     });
+}
+
+cases! { rolling_update_waits_for_instances_without_ledger:
+    redis(Backend::Redis),
+    cluster(Backend::Cluster),
+}
+
+async fn rolling_update_waits_for_instances_without_ledger(backend: Backend) {
+    let old = Fixture::with(backend, patient()).await;
+    old.charge("before").await;
+    eventually("the subscription", async || {
+        let shards = old.redis.shards().map(|it| it.list("PUBSUB CHANNELS"));
+        join_all(shards).await.concat().pop()
+    })
+    .await;
+
+    let database = Database::create().await;
+    let settings = with_timeout(&database.url(), 2 * SECOND);
+    let new = Service::at(&old.redis.url(), settings).await;
+    let sql = database.connect().await;
+    Scrape::wait_for(&new, "claimlock_ledger_up", 1).await;
+    let client = new.coordination().await;
+    client
+        .assert_unavailable(claim("during", "b"), UNAVAILABLE)
+        .await;
+    assert_eq!(http_status(new.http, "/readyz").await, Some(503));
+    old.charge("during").await;
+
+    old.service.stop().await.unwrap();
+    wait_for_row(&sql, IMPORTED).await;
+    assert_eq!(count_rows(&sql, "SELECT FROM claimlock.claims").await, 2);
+    new.wait_until_ready().await;
+    for key in ["before", "during"] {
+        client.retry(claim(key, "b")).await.replay();
+    }
 }
 
 #[tokio::test]

@@ -204,7 +204,8 @@ async fn imports_and_shared_redis_are_accepted() {
     // They come from one template, and would be taken for copies.
     let own_lineage = "UPDATE claimlock.schema_history SET applied_on = '2026-01-01T00:00:00Z'";
     execute(&idle.connect().await, own_lineage).await;
-    serve_and_charge(&redis, crate::support::service::patient(), "paid").await;
+    let old = serve_and_charge(&redis, crate::support::service::patient(), "paid").await;
+    old.stop().await.unwrap();
     for service in join_all([(); 2].map(|()| Service::with(&redis, strict(&first)))).await {
         service.coordination().await.assert_replay("paid").await;
     }
