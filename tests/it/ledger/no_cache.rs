@@ -116,12 +116,14 @@ async fn operator_removes_cached_copies() {
 async fn outstanding_import_needs_redis() {
     let mut f = start_on(crate::support::service::patient()).await;
     f.charge("paid").await;
-    f.redis.kill();
+    f.service.stop().await.unwrap();
+    let redis = &mut f.stores.redis;
+    redis.kill();
     let url = Database::create().await.url();
-    let server = Program::serve(&f.redis.url(), &[FLAGS[0], "--ledger-url", &url]).await;
+    let server = Program::serve(&redis.url(), &[FLAGS[0], "--ledger-url", &url]).await;
     server.wait_for_log("ledger is available").await;
     let (client, duplicate) = (server.coordination().await, claim("paid", "b"));
     (client.assert_unavailable(duplicate.clone(), "STORE_UNAVAILABLE")).await;
-    f.redis.restart().await;
+    redis.restart().await;
     client.retry(duplicate).await.replay();
 }
