@@ -175,6 +175,7 @@ async fn scripts_without_time() {
         .assert_unavailable(claim("k", "a"), "STORE_UNAVAILABLE")
         .await;
     assert_contains(&doctor(&program, &url).await, &["scripts call TIME"]);
+    drop(program);
 
     let ledger = Database::create().await;
     let flags = ["--ledger-url", &ledger.url(), "--ledger-timeout=30s"];
