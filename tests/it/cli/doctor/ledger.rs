@@ -332,7 +332,8 @@ async fn grants_are_documented_and_sufficient() {
     let mut settings = patient();
     settings.ledger = access(&url);
     settings.ledger.may_migrate = false;
-    let service = f.serve(settings).await;
+    f.service.stop().await.unwrap();
+    let service = f.stores.serve(settings).await;
     assert_serves_every_rpc(&service).await;
     service.stop().await.unwrap();
     sql(&db, &format!("DROP OWNED BY {user}; DROP ROLE {user}")).await;

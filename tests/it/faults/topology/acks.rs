@@ -114,7 +114,8 @@ async fn forced_release_survives_migration() {
 
 #[tokio::test]
 async fn ledger_claims_do_not_wait() {
-    let (redis, _) = start(Replicated).await;
+    let (redis, without_ledger) = start(Replicated).await;
+    without_ledger.stop().await.unwrap();
     let mut settings = store_timeout(2 * SECOND);
     settings.ledger = ledger::access(&Database::create().await.url());
     let service = redis.serve_with(settings).await;
