@@ -99,8 +99,12 @@ impl Tiers {
                 sync_data_losses(&self.store, Some(&self.ledger), Some(id), deadline()).await?;
                 tracing::info!(id, "{SETTLED}");
             }
-            self.keep_marker(recovery, timeline.cache_marker).await?;
-            return Ok(is_scanned);
+            // A wait for Redis must not delay the next read, which dates the outage.
+            return tokio::select! {
+                biased;
+                () = self.outage_begins() => Ok(false),
+                kept = self.keep_marker(recovery, timeline.cache_marker) => kept.map(|()| is_scanned),
+            };
         };
         // An instance with other settings may have reported it.
         let needs_cache = self.risky_failover(timeline).is_some() || !reported.is_empty();

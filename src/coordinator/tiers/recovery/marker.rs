@@ -14,6 +14,7 @@
 use super::{Recovery, Tiers};
 use crate::ledger::HEALTH_CHECK_INTERVAL;
 use claimlock_domain::failure::Failure;
+use std::future::pending;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
@@ -74,6 +75,16 @@ impl Tiers {
     /// Rises with every sign of an outage.
     pub(super) fn outage_count(&self) -> u64 {
         self.store.failed_checks() + self.outages().reported
+    }
+
+    /// Returns once a health check finds Redis unavailable, or never if one already has.
+    pub(super) async fn outage_begins(&self) {
+        if !self.store.seems_up() {
+            return pending().await;
+        }
+        while self.store.seems_up() {
+            tokio::time::sleep(HEALTH_CHECK_INTERVAL / 5).await;
+        }
     }
 
     /// Counts another instance's outage. That instance may fail together with the primary.
