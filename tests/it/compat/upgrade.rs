@@ -7,7 +7,8 @@ use crate::support::outcome::{Outcome, Request as _};
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
 use crate::support::program::{FILE, Program};
 use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::requests::{acquire, release, renew_lock, transfer};
+use crate::support::requests::{acquire, claim, complete, release, renew_lock, transfer};
+use crate::support::service::http_status;
 use crate::support::shell::{Shell, run};
 use crate::support::{BOUND, eventually};
 use claimlock_client::proto::LossReason;
@@ -108,6 +109,32 @@ async fn old_server_honours_a_transfer() {
         old.call(release("r", "a")).await.released();
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn new_ledger_waits_for_an_old_server_without_one() {
+    let (redis, database) = tokio::join!(RedisServer::start(), Database::empty());
+    let mut old =
+        Program::serve_binary(&released("claimlock"), &["--redis-url", &redis.url()]).await;
+    eventually("the heartbeat and the subscription", async || {
+        redis.list("HKEYS cl:u:a").await.pop()?;
+        redis.list("PUBSUB CHANNELS").await.pop()
+    })
+    .await;
+    let new = Program::serve(&redis.url(), &["--ledger-url", &database.url()]).await;
+    new.wait_for_log("waiting for instances without a ledger")
+        .await;
+    assert_eq!(http_status(new.http, "/readyz").await, Some(503));
+    let client = old.coordination().await;
+    client.call(claim("k", "a")).await.claimed();
+    client.call(complete("k", "a", b"paid")).await;
+    drop(client);
+
+    old.terminate().await;
+    new.wait_until_ready().await;
+    let client = new.coordination().await;
+    client.retry(claim("k", "b")).await.replay();
 }
 
 #[tokio::test]
