@@ -327,6 +327,11 @@ async fn failed_transfer_leaves_ticket_valid(is_cancelled: bool) {
 async fn overtaken_transfer_grants_nothing() {
     let s = Scenario::start().await;
     s.grant_a().await;
+    // Only the renewal may overtake the transfer. On a slow member, the grant's own commit could.
+    for member in &s.stores.members {
+        wait_for_reply(member, &format!("HEXISTS {RECORD} !active"), 1).await;
+        member.run(&format!("HDEL {RECORD} !active")).await;
+    }
     s.links[0].delay("transfer a");
     s.links[1].lose("transfer a");
     let adoption = s.transfer_to_b();
