@@ -133,7 +133,7 @@ test-robustness: full-binaries go-stubs target/released/01565665/claimlock targe
 
 test-newest: test-needs all-clients ## Run the adapters' tests on each framework's newest release.
 	cargo test $(workspace) --no-run
-	for script in tests/newest/$(TEST)*.sh; do $(on-debug-binary) $$script || exit; done
+	status=0; for script in tests/newest/$(TEST)*.sh; do $(on-debug-binary) $$script || status=1; done; exit $$status
 
 test-workspaces: fuzz-lock ## Check that the fuzzers, which are a separate Cargo workspace, compile.
 	@$(needs) build c++

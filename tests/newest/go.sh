@@ -6,7 +6,7 @@ copy=$root/target/newest/go
 rm -rf "$copy"
 mkdir -p "$copy/clients"
 cp -R "$root/clients/go" "$copy/clients"
-ln -s "$root"/{docs,scripts,src,tests} "$copy"
+ln -s "$root"/{CHANGELOG.md,docs,scripts,src,tests} "$copy"
 cd "$copy/clients/go"
 
 # A new release can need a newer Go.

@@ -8,7 +8,7 @@ copy=$root/target/newest/python
 rm -rf "$copy"
 mkdir -p "$copy/clients/python"
 cp -R "$root"/clients/python/{LICENSE,README.md,docs,pyproject.toml,src,tests} "$copy/clients/python"
-ln -s "$root"/{README.md,docs,scripts,src,tests} "$copy"
+ln -s "$root"/{CHANGELOG.md,README.md,docs,scripts,src,tests} "$copy"
 cd "$copy/clients/python"
 
 "${PYTHON:-python3}" -m venv .venv
