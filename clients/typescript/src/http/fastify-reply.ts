@@ -6,7 +6,6 @@ import { findSymbol } from "./fastify-routes.js";
 import { type HeaderLine, lines, setLines } from "./headers.js";
 import type { LateResponse } from "./late-response.js";
 import { executionOf, sendResponse, timedOut } from "./node-exchange.js";
-import { PropertyMask } from "./property-mask.js";
 
 /** "Client closed request". Only hooks see it. */
 export const CLIENT_GONE = new StoredResponse(499);
@@ -105,24 +104,22 @@ export function watchSend(reply: FastifyReply): void {
   }
   lateResponses.set(reply, undefined);
   const { send } = reply;
+  let hasResult = false;
   reply.send = (payload) => {
     const late = lateResponses.get(reply);
     if (late === undefined) {
       return send.call(reply, payload);
     }
     // Error handlers have already run, and an async one may still return the reply.
-    if (payload instanceof Error || payload === reply) {
+    if (hasResult || payload instanceof Error || payload === reply) {
       return reply;
     }
-    lateResponses.set(reply, undefined);
+    hasResult = true;
     late.resume();
     reopen(reply);
-    const unsent = new PropertyMask(reply, { sent: false });
-    try {
-      return send.call(reply, payload);
-    } finally {
-      unsent.restore();
-    }
+    // Fastify reads this again after each hook, and discards the payload of a reply that is sent.
+    Object.defineProperty(reply, "sent", { configurable: true, get: () => late.isEnded });
+    return send.call(reply, payload);
   };
 }
 
@@ -143,13 +140,17 @@ function reopen(reply: FastifyReply): void {
 export function watchAwait(reply: FastifyReply): void {
   const { then } = reply;
   // biome-ignore lint/suspicious/noThenProperty: a reply is already thenable.
-  reply.then = (...callbacks) => {
+  reply.then = (fulfilled, rejected) => {
+    // `reply.sent` is false while a late result passes through hooks.
+    if (reply.raw.writableEnded) {
+      return fulfilled();
+    }
     finished(reply.raw, () => {
       const execution = executionOf(reply.request.raw);
       if (!reply.sent && execution?.isOverrun) {
         execution.onAbort(true);
       }
     });
-    then.apply(reply, callbacks);
+    then.call(reply, fulfilled, rejected);
   };
 }

@@ -56,6 +56,11 @@ export class LateResponse {
     };
   }
 
+  /** Whether the handler has ended its response. */
+  get isEnded(): boolean {
+    return this.#copy.writableEnded;
+  }
+
   /** Records that the handler has begun its response. */
   resume(): void {
     this.#isResumed = true;

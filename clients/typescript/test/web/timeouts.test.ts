@@ -3,6 +3,7 @@ import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
 import type { RequestListener } from "node:http";
 import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { getRequestListener } from "@hono/node-server";
 import {
   Controller,
@@ -70,11 +71,14 @@ const onFastify =
         .post("/", route, (_request, reply) => handler(pay, reply.code(201))),
     );
 const handlerTimeout = { handlerTimeout: LIMIT };
+const slowHook: RouteShorthandOptions = { ...handlerTimeout, preSerialization: () => sleep(20) };
+const failingHook: RouteShorthandOptions = { ...handlerTimeout, preSerialization: () => Promise.reject(new Error()) };
 const timerHook: RouteShorthandOptions = {
   onRequest: async (_request, reply) => void setTimeout(() => reply.sent || reply.code(503).send(), LIMIT).unref(),
 };
 
 const sendAwaited = async (pay: Pay, reply: FastifyReply) => reply.send(await pay());
+const sendTwice = async (pay: Pay, reply: FastifyReply) => reply.send(await pay()).send("second");
 const sendLater = async (pay: Pay, reply: FastifyReply) => {
   void pay().then((body) => reply.send(body));
   return reply;
@@ -135,7 +139,10 @@ const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "ru
   ["handlerTimeout, error", onFastify(handlerTimeout), "runs", new Error("failed")],
   ["handlerTimeout, thrown 402", onFastify(handlerTimeout), "uncertain", declined],
   ["handlerTimeout, onSend", onFastify({ ...handlerTimeout, onSend: async () => {} }), "uncertain"],
-  ["handlerTimeout, preSerialization", onFastify({ ...handlerTimeout, preSerialization: async () => {} }), "replay"],
+  ["handlerTimeout, preSerialization", onFastify(slowHook), "replay"],
+  ["handlerTimeout, preSerialization, send(await)", onFastify(slowHook, sendAwaited), "replay"],
+  ["handlerTimeout, preSerialization, second send", onFastify(slowHook, sendTwice), "replay"],
+  ["handlerTimeout, preSerialization fails", onFastify(failingHook), "uncertain"],
   ["Fastify timer", onFastify(timerHook), "uncertain"],
   ["Hono outside", onHono([honoTimeout(LIMIT)]), "replay"],
   ["Nest outside", onNest(new ExpressAdapter(), [TimeLimit]), "replay"],
