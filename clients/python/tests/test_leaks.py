@@ -75,6 +75,7 @@ def test_gevent_hubs_do_not_leak(claimlock_service, name: str) -> None:
         for _ in range(20):
             (pool := ThreadPool(1)).apply(lambda: client.lock(name).release())
             pool.kill()
+        gc.collect()  # The exception with which gevent ends a hub is in a reference cycle.
         assert len(os.listdir("/proc/self/fd")) < before + 20
         """
     run(claimlock_service, name, program, prelude=GEVENT)

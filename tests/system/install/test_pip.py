@@ -71,8 +71,11 @@ def test_the_stubs_need_the_grpc_extra_which_works_with_the_otlp_exporter(projec
 
 def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository: Path) -> None:
     minimum = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in client_in(WHEEL).requires or []]
-    tools = "flask-cors flask-limiter gunicorn httpx opentelemetry-sdk pytest pytest-xdist redis slowapi tenacity"
-    run(project, f"{INSTALL} {tools} uvicorn googleapis-common-protos", WHEEL, *minimum)
+    tools = (
+        "flask-cors flask-limiter freezegun gevent googleapis-common-protos gunicorn httpx opentelemetry-sdk "
+        "opentelemetry-instrumentation-threading pytest pytest-xdist redis slowapi tenacity uvicorn uvloop"
+    )
+    run(project, f"{INSTALL} {tools}", WHEEL, *minimum)
     # These tests themselves use newer framework features.
     excluded = [
         "dependency_commit_failure",  # FastAPI's Depends(scope=...)
