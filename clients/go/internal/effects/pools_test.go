@@ -90,24 +90,27 @@ func TestPools(t *testing.T) {
 			release()
 			expect(t, call(t.Context(), claim, pool, succeed), nil)
 		},
-		"moving queue": func(t *testing.T, claim *claimlock.Claim, pool testPool) {
+		// The queue holds one call, and the connection is already open. A slow response from the database would otherwise
+		// stop the queue, which is starvation.
+		"moving queue": func(t *testing.T, _ *claimlock.Claim, pool testPool) {
+			pool.hold()()
 			var queue sync.WaitGroup
 			defer queue.Wait()
-			for range 60 {
-				queue.Go(func() {
-					defer pool.hold()()
-					time.Sleep(starvationTimeout / 15)
-				})
-			}
-			time.Sleep(starvationTimeout / 15)
-			// database/sql picks a waiter at random, so one call might not wait long.
-			for range 6 {
+			// database/sql picks a waiter at random, so repeat until a call has waited for longer than the timeout.
+			for waited := time.Duration(0); waited < starvationTimeout*3/2; queue.Wait() {
 				claim := begin(t, client, newRequest())
-				queue.Go(func() {
-					if err := call(t.Context(), claim, pool, succeed); err != nil {
-						t.Error(err)
-					}
-				})
+				for range 60 {
+					queue.Go(func() {
+						defer pool.hold()()
+						time.Sleep(starvationTimeout / 15)
+					})
+				}
+				time.Sleep(starvationTimeout / 15)
+				start := time.Now()
+				expect(t, call(t.Context(), claim, pool, func() error {
+					waited = time.Since(start)
+					return nil
+				}), nil)
 			}
 		},
 		"recording waits": func(t *testing.T, claim *claimlock.Claim, pool testPool) {
