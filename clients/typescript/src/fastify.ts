@@ -7,6 +7,7 @@ import { Readable } from "node:stream";
 import type {
   FastifyInstance,
   FastifyPluginCallback,
+  FastifyReply,
   FastifyRequest,
   preHandlerAsyncHookHandler,
   preParsingAsyncHookHandler,
@@ -185,9 +186,7 @@ function wrapHandler(handler: RouteHandlerMethod, isBody: boolean): RouteHandler
       handlerFailed(request.raw, error);
       throw error;
     };
-    // Fastify may discard a result that follows a timeout.
-    const returned = (value: unknown) =>
-      value !== undefined && reply.sent && executionOf(request.raw)?.isOverrun ? void reply.send(value) : value;
+    const returned = (value: unknown) => (isDiscarded(value, reply) ? void reply.send(value) : value);
     try {
       const result = callHandler(request.raw, () => handler.call(this, request, reply));
       // A reply is also thenable, but errors sent through it are reported by onError.
@@ -198,6 +197,18 @@ function wrapHandler(handler: RouteHandlerMethod, isBody: boolean): RouteHandler
   };
   wrappers.add(wrapper);
   return wrapper;
+}
+
+/** Fastify may discard a result that follows a timeout, and sends no empty response after a disconnect. */
+function isDiscarded(result: unknown, { request, sent, raw }: FastifyReply): boolean {
+  const execution = executionOf(request.raw);
+  if (execution === undefined) {
+    return false;
+  }
+  if (result !== undefined) {
+    return sent && execution.isOverrun;
+  }
+  return !sent && !raw.headersSent && (request.raw.aborted || !request.socket || request.socket.destroyed);
 }
 
 function toArray<T>(hooks: T | T[] | null | undefined): T[] {

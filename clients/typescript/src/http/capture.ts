@@ -66,6 +66,8 @@ export class ResponseCapture {
   readonly #baseline: readonly HeaderLine[];
   readonly #original: Pick<ServerResponse, "writeHead" | "write" | "end" | "flushHeaders" | "destroy" | "emit">;
   readonly #masks: PropertyMask[];
+  /** Events of a disconnect that are withheld until the capture ends. */
+  readonly #delayedEvents: string[] = [];
   #phase: "open" | "buffering" | "streaming" | "deciding" | "done" = "open";
   #isStreaming = false;
   #isDisconnected = false;
@@ -148,12 +150,16 @@ export class ResponseCapture {
       return res;
     };
     res.emit = ((event: string, ...args: unknown[]) => {
+      // Delay a disconnect, so that the handler and its pipes keep running. In HTTP/2, it begins with "finish".
+      const isDelayed = (event === "close" || event === "finish") && this.#phase !== "done" && !this.#isStreaming;
+      if (isDelayed) {
+        this.#delayedEvents.push(event);
+      }
       if (event === "close" && this.#phase !== "done") {
         this.#onDisconnect();
-        if (!this.#isStreaming) {
-          // Delay "close" until the capture ends, so that the handler and its pipes keep running.
-          return true;
-        }
+      }
+      if (isDelayed) {
+        return true;
       }
       if (event === "pipe") {
         this.#onPipe(args[0] as Readable);
@@ -266,8 +272,12 @@ export class ResponseCapture {
     for (const chunk of held) {
       this.#forward(chunk, undefined);
     }
-    if (this.#isDisconnected) {
-      Reflect.apply(this.#original.emit, this.#res, ["close"]);
+    this.#emitDelayed();
+  }
+
+  #emitDelayed(): void {
+    for (const event of this.#delayedEvents.splice(0)) {
+      Reflect.apply(this.#original.emit, this.#res, [event]);
     }
   }
 
@@ -310,9 +320,7 @@ export class ResponseCapture {
       Reflect.apply(original.writeHead, res, [res.statusCode]);
       Reflect.apply(original.end, res, [body]);
       this.#listener.onSent?.();
-      if (this.#isDisconnected) {
-        Reflect.apply(original.emit, res, ["close"]);
-      }
+      this.#emitDelayed();
     }
     this.#chunks = [];
   }
@@ -352,10 +360,14 @@ export class ResponseCapture {
       return;
     }
     if (!this.#isStreaming) {
-      // Hide the closed socket, or libraries would treat the response as finished and stop piping.
-      const { req } = this.#res;
+      // Hide the closed socket or HTTP/2 stream, or libraries would treat the response as finished and stop piping.
+      const { req, stream = null } = this.#res as ServerResponse & { stream?: object };
       this.#masks.push(
-        new PropertyMask(this.#res, { socket: null, req: Object.create(req, { socket: { value: null } }) }),
+        new PropertyMask(this.#res, {
+          socket: null,
+          req: Object.create(req, { socket: { value: null } }),
+          stream: Object.create(stream, { closed: { value: false }, destroyed: { value: false } }),
+        }),
       );
     }
     if (hasStopped(this.#piped)) {
@@ -396,9 +408,7 @@ export class ResponseCapture {
     } else {
       this.#listener.onAbort(handlerStopped);
     }
-    if (this.#isDisconnected && !this.#isStreaming) {
-      Reflect.apply(this.#original.emit, this.#res, ["close"]);
-    }
+    this.#emitDelayed();
   }
 
   #failWrite(error: Error, callback: Callback | undefined): void {

@@ -11,6 +11,7 @@ export class LateResponse {
   readonly #copy: ServerResponse;
   readonly #listener: CaptureListener;
   #isResumed = false;
+  #hasJustWritten = false;
 
   /** Call it when the timeout fires, before an error handler changes the status and headers. */
   constructor(res: ServerResponse, options: CaptureOptions, listener: CaptureListener) {
@@ -28,7 +29,9 @@ export class LateResponse {
     const { statusCode: sent } = res;
     for (const name of [...READS, ...WRITES]) {
       Reflect.set(res, name, (...args: unknown[]) => {
-        this.#isResumed ||= WRITES.includes(name);
+        if (WRITES.includes(name)) {
+          this.#onHeadWrite();
+        }
         const result = Reflect.apply(Reflect.get(copy, name), copy, args);
         return result === copy ? res : result;
       });
@@ -38,7 +41,7 @@ export class LateResponse {
       // Access logs read it after the response has finished.
       get: () => (this.#isResumed ? copy.statusCode : sent),
       set: (status: number) => {
-        this.resume();
+        this.#onHeadWrite();
         copy.statusCode = status;
       },
     });
@@ -48,8 +51,9 @@ export class LateResponse {
       return true;
     };
     res.end = (...args: unknown[]) => {
-      // Error handlers call a bare `end()` if the headers are sent.
-      if (this.#isResumed || (args[0] && typeof args[0] !== "function")) {
+      // Error handlers call a bare `end()` if the headers are sent, also after the handler's result failed to serialize.
+      // It therefore ends an empty response only if it directly follows a status or header.
+      if (this.#hasJustWritten || (args[0] && typeof args[0] !== "function")) {
         Reflect.apply(copy.end, copy, args);
       }
       return res;
@@ -61,8 +65,17 @@ export class LateResponse {
     return this.#copy.writableEnded;
   }
 
-  /** Records that the handler has begun its response. */
+  /** Records that the framework has the handler's result, and will call `writeHead` once it is serialized. */
   resume(): void {
     this.#isResumed = true;
+    this.#hasJustWritten = false;
+  }
+
+  #onHeadWrite(): void {
+    this.#isResumed = true;
+    this.#hasJustWritten = true;
+    queueMicrotask(() => {
+      this.#hasJustWritten = false;
+    });
   }
 }

@@ -2,7 +2,6 @@ import assert from "node:assert/strict";
 import { randomBytes, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import http2 from "node:http2";
-import type { AddressInfo } from "node:net";
 import { Readable } from "node:stream";
 import { describe, type TestContext, test } from "node:test";
 import multipart from "@fastify/multipart";
@@ -14,17 +13,7 @@ import Fastify, {
 } from "fastify";
 import { BadOptions, type IdempotencyPluginOptions, idempotency } from "../../src/fastify.js";
 import { NoEffect } from "../../src/index.js";
-import {
-  assertTransparent,
-  eventually,
-  gate,
-  kindOf,
-  retryUntil,
-  type Sender,
-  senderTo,
-  untilConnections,
-  world,
-} from "./support.js";
+import { assertTransparent, eventually, gate, kindOf, retryUntil, type Sender, senderTo, world } from "./support.js";
 
 const here = world();
 
@@ -33,7 +22,11 @@ function defaults(): IdempotencyPluginOptions & { shared: true } {
 }
 
 /** Configures an application, and serves it until the test ends. */
-async function listening(t: TestContext, setUp: (app: FastifyInstance) => unknown, app = Fastify()): Promise<Sender> {
+async function listening(
+  t: TestContext,
+  setUp: (app: FastifyInstance) => unknown,
+  app: FastifyInstance = Fastify(),
+): Promise<Sender> {
   await setUp(app);
   await app.listen({ port: 0, host: "127.0.0.1" });
   t.after(() => {
@@ -52,26 +45,29 @@ function twice(t: TestContext, handler: RouteHandlerMethod): Promise<Sender> {
   });
 }
 
+const ways: Record<string, RouteHandlerMethod> = {
+  "a value that is returned": async () => ({ order: 1, text: "ünïcode" }),
+  "reply.send of an object": (_request, reply) => reply.code(201).header("X-One", "1").send({ order: 1 }),
+  text: async (_request, reply) => reply.type("text/plain").send("text"),
+  bytes: async (_request, reply) => reply.send(Buffer.from([0, 1])),
+  "a stream": async (_request, reply) => reply.type("text/plain").send(Readable.from(["a", "b", "c"])),
+  "a web stream": async (_request, reply) => reply.type("text/plain").send(new Blob(["abc"]).stream()),
+  "a Response": async () => new Response("made", { status: 201, headers: { "X-One": "1" } }),
+  nothing: async (_request, reply) => reply.code(204).send(),
+  "no value": async (_request, reply) => void reply.code(201),
+  "several HTTP/2 frames": async () => "x".repeat(200_000),
+  "several cookies and links": async (_request, reply) =>
+    reply.header("Link", ["<a>", "<b>"]).header("Vary", "Origin").send("made"),
+  "the raw response, hijacked": async (_request, reply) => {
+    reply.hijack();
+    reply.raw.writeHead(202, { "X-Raw": "1" });
+    reply.raw.write("raw ");
+    reply.raw.end("bytes");
+  },
+  "a redirect": async (_request, reply) => reply.redirect("/elsewhere", 303),
+};
+
 describe("passthrough and replay", () => {
-  const ways: Record<string, RouteHandlerMethod> = {
-    "a value that is returned": async () => ({ order: 1, text: "ünïcode" }),
-    "reply.send of an object": (_request, reply) => reply.code(201).header("X-One", "1").send({ order: 1 }),
-    text: async (_request, reply) => reply.type("text/plain").send("text"),
-    bytes: async (_request, reply) => reply.send(Buffer.from([0, 1])),
-    "a stream": async (_request, reply) => reply.type("text/plain").send(Readable.from(["a", "b", "c"])),
-    "a web stream": async (_request, reply) => reply.type("text/plain").send(new Blob(["abc"]).stream()),
-    "a Response": async () => new Response("made", { status: 201, headers: { "X-One": "1" } }),
-    nothing: async (_request, reply) => reply.code(204).send(),
-    "several cookies and links": async (_request, reply) =>
-      reply.header("Link", ["<a>", "<b>"]).header("Vary", "Origin").send("made"),
-    "the raw response, hijacked": async (_request, reply) => {
-      reply.hijack();
-      reply.raw.writeHead(202, { "X-Raw": "1" });
-      reply.raw.write("raw ");
-      reply.raw.end("bytes");
-    },
-    "a redirect": async (_request, reply) => reply.redirect("/elsewhere", 303),
-  };
   for (const [way, handler] of Object.entries(ways)) {
     test(way, async (t) => void (await assertTransparent(await twice(t, handler))));
   }
@@ -351,23 +347,6 @@ test("a broken stream is not stored", async (t) => {
   assert.deepEqual([second.text, runs], ["half and half", 2]);
 });
 
-test("stores after a disconnect", async (t) => {
-  const goOn = gate();
-  let runs = 0;
-  const post = await twice(t, async () => {
-    runs += 1;
-    await goOn.opened;
-    return "done";
-  });
-  const request = post.begin();
-  await eventually("it runs", () => runs === 1);
-  request.destroy();
-  await untilConnections(post, 0);
-  goOn.open();
-  const second = await retryUntil(post, 200);
-  assert.deepEqual([second.text, second.isReplay, runs], ["done", true, 1]);
-});
-
 test("a handler's own 503 frees the key early", async (t) => {
   const cleanUp = gate();
   let runs = 0;
@@ -404,35 +383,73 @@ test("supports app.inject", async () => {
   assert.equal(third.statusCode, 422);
 });
 
-test("supports HTTP/2", async () => {
+const JSON_TYPE = { "content-type": "application/json" };
+
+async function overHttp2(t: TestContext, app: Pick<FastifyInstance, "listen" | "close">) {
+  const session = http2.connect(await app.listen({ port: 0, host: "127.0.0.1" }));
+  t.after(() => {
+    session.destroy();
+    return app.close();
+  });
+  const begin = (path: string, key: string, body: string) =>
+    session.request({ ":method": "POST", ":path": path, "idempotency-key": key, ...JSON_TYPE }).end(body);
+  const ask = async (path: string, key: string, body: string) => {
+    const stream = begin(path, key, body);
+    const [headers] = await once(stream, "response");
+    return [headers[":status"], headers["idempotency-replayed"], Buffer.concat(await stream.toArray()).toString()];
+  };
+  return { begin, ask };
+}
+
+test("supports HTTP/2", async (t) => {
   const app = Fastify({ http2: true });
   await app.register(idempotency, { ...defaults(), maxResponse: 10_000 } as never);
   app.post("/", async (request) => ({ body: request.body }));
   app.post("/big", async () => Buffer.alloc(50_000, "x"));
-  await app.listen({ port: 0, host: "127.0.0.1" });
-  const session = http2.connect(`http://127.0.0.1:${(app.server.address() as AddressInfo).port}`);
-  const ask = async (path: string, key: string, body: string) => {
-    const stream = session.request({
-      ":method": "POST",
-      ":path": path,
-      "idempotency-key": key,
-      "content-type": "application/json",
-    });
-    stream.end(body);
-    const [headers] = await once(stream, "response");
-    const chunks: Buffer[] = [];
-    for await (const chunk of stream) {
-      chunks.push(chunk);
-    }
-    return [headers[":status"], headers["idempotency-replayed"], Buffer.concat(chunks).toString()];
-  };
+  const { ask } = await overHttp2(t, app);
   const key = randomUUID();
   const answers = [await ask("/", key, '{"a":1}'), await ask("/", key, '{"a":1}'), await ask("/", key, '{"a":2}')];
   const big = await ask("/big", randomUUID(), "{}");
-  session.close();
-  await app.close();
   assert.deepEqual(answers[0], [200, undefined, '{"body":{"a":1}}']);
   assert.deepEqual(answers[1], [200, "true", '{"body":{"a":1}}']);
   assert.equal(answers[2]?.[0], 422);
   assert.equal((big[2] as string).length, 50_000);
 });
+
+async function overHttp1(t: TestContext, app: FastifyInstance) {
+  const post = await listening(t, () => {}, app);
+  const sending = (path: string, key: string, body: string) => ({ path, key, body, headers: JSON_TYPE });
+  const ask = async (path: string, key: string, body: string) => {
+    const { status, headers, text } = await post(sending(path, key, body));
+    return [status, headers["idempotency-replayed"], text];
+  };
+  return { begin: (path: string, key: string, body: string) => post.begin(sending(path, key, body)), ask };
+}
+
+for (const isHttp2 of [false, true]) {
+  describe(`stores after a disconnect over ${isHttp2 ? "HTTP/2" : "HTTP/1.1"}`, () => {
+    for (const [way, handler] of Object.entries(ways)) {
+      test(way, { timeout: 20_000 }, async (t) => {
+        // With `handlerTimeout`, Fastify discards a result that follows the response's "finish" event.
+        const app = Fastify({ http2: isHttp2, handlerTimeout: 60_000 } as object);
+        const [started, closed, key] = [gate(), gate(), randomUUID()];
+        await app.register(idempotency, defaults());
+        app.post("/bare", { config: { idempotency: false } }, handler);
+        app.post("/", async (request, reply) => {
+          started.open();
+          reply.raw.once("close", closed.open);
+          // In HTTP/2, the socket stands for the stream.
+          await new Promise((resolve) => request.raw.socket.once("close", resolve));
+          return handler.call(app, request, reply);
+        });
+        const { begin, ask } = await (isHttp2 ? overHttp2 : overHttp1)(t, app);
+        const first = begin("/", key, "{}");
+        await started.opened;
+        first.destroy();
+        await closed.opened;
+        const [status, , text] = await ask("/bare", key, "{}");
+        assert.deepEqual(await ask("/", key, "{}"), [status, "true", text]);
+      });
+    }
+  });
+}

@@ -18,7 +18,7 @@ import { ExpressAdapter } from "@nestjs/platform-express";
 import { FastifyAdapter } from "@nestjs/platform-fastify";
 import compression from "compression";
 import connectTimeout from "connect-timeout";
-import express, { type RequestHandler } from "express";
+import express, { type ErrorRequestHandler, type RequestHandler, type Response } from "express";
 import Fastify, { type FastifyReply, type RouteShorthandOptions } from "fastify";
 import { Hono, type MiddlewareHandler } from "hono";
 import { timeout as honoTimeout } from "hono/timeout";
@@ -62,6 +62,17 @@ const onExpress =
       .post("/", idempotency(options()), ...inner, async (_req, res) => void res.status(201).json(await pay()))
       .use(idempotencyErrors());
 
+const endIfSent: ErrorRequestHandler = (error, _req, res, next) => (res.headersSent ? res.end() : next(error));
+const failOnce = (res: Response, body: { runs?: number }) => res.status(201).json(body.runs === 1 ? 1n : body);
+const responding =
+  (respond: (res: Response, body: object) => unknown): App =>
+  (pay) =>
+    express()
+      .set("env", "test")
+      .use(connectTimeout(LIMIT))
+      .post("/", idempotency(options()), (_req, res) => pay().then((body) => void respond(res, body)))
+      .use(endIfSent);
+
 const onFastify =
   (route: RouteShorthandOptions, handler = (pay: Pay, _reply: FastifyReply): unknown => pay()): App =>
   (pay) =>
@@ -96,6 +107,8 @@ class TimeLimit implements NestInterceptor {
   intercept: NestInterceptor["intercept"] = (_context, next) => next.handle().pipe(timeout(LIMIT));
 }
 const redact: NestInterceptor = { intercept: (_context, next) => next.handle().pipe(map(() => ({}))) };
+const unserializable: NestInterceptor = { intercept: (_context, next) => next.handle().pipe(map(() => ({ id: 1n }))) };
+const empty: NestInterceptor = { intercept: (_context, next) => next.handle().pipe(map(() => undefined)) };
 
 function onNest(
   platform: AbstractHttpAdapter,
@@ -121,9 +134,18 @@ function withOnSend(platform: FastifyAdapter): FastifyAdapter {
   return platform;
 }
 
+function withSocketTimeout(platform: FastifyAdapter): FastifyAdapter {
+  platform.getInstance().addHook("onRequest", async (_request, reply) => {
+    reply.raw.setTimeout(LIMIT, () => reply.code(503).send());
+  });
+  return platform;
+}
+
+const timedExpress = () => new ExpressAdapter(express().use(connectTimeout(LIMIT)));
+const timedFastify = () => withSocketTimeout(new FastifyAdapter());
 const unanswered: App = (pay) => express().set("env", "test").use(connectTimeout(LIMIT), idempotency(options()), pay);
 const declined = Object.assign(new Error("declined"), { statusCode: 402 });
-const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "runs", thrown?: Error][] = [
+const arrangements: [name: string, app: App, retry: "replay" | "empty" | "uncertain" | "runs", thrown?: Error][] = [
   ["connect-timeout outside", onExpress([connectTimeout(LIMIT)]), "replay"],
   ["connect-timeout inside", onExpress([], [connectTimeout(LIMIT)]), "replay"],
   ["res.setTimeout", onExpress([socketTimeout]), "replay"],
@@ -131,6 +153,8 @@ const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "ru
   ["res.setTimeout, awaited", onExpress([], [awaited500]), "replay"],
   ["res.setTimeout, listener's error", onExpress([], [respondAndFail]), "replay"],
   ["res.setTimeout, error", onExpress([socketTimeout]), "runs", new Error("failed")],
+  ["connect-timeout, no body", responding((res) => res.status(201).end()), "empty"],
+  ["connect-timeout, serialization fails", responding(failOnce), "runs"],
   ["connect-timeout, error", onExpress([connectTimeout(LIMIT)]), "runs", new Error("failed")],
   ["connect-timeout, NoEffect", onExpress([connectTimeout(LIMIT)]), "runs", new NoEffect("failed")],
   ["connect-timeout, thrown 402", onExpress([connectTimeout(LIMIT)]), "uncertain", declined],
@@ -149,7 +173,11 @@ const arrangements: [name: string, app: App, retry: "replay" | "uncertain" | "ru
   ["Nest inside", onNest(new FastifyAdapter(), [], TimeLimit), "replay"],
   ["Nest, error", onNest(new ExpressAdapter(), [], TimeLimit), "runs", new Error("failed")],
   ["Nest, two interceptors", onNest(new ExpressAdapter(), [], TimeLimit, redact), "uncertain"],
-  ["Nest, connect-timeout", onNest(new ExpressAdapter(express().use(connectTimeout(LIMIT)))), "replay"],
+  ["Nest, connect-timeout", onNest(timedExpress()), "replay"],
+  ["Nest, connect-timeout, serialization fails", onNest(timedExpress(), [], unserializable), "uncertain"],
+  ["Nest, setTimeout", onNest(timedFastify()), "replay"],
+  ["Nest, setTimeout, no result", onNest(timedFastify(), [], empty), "empty"],
+  ["Nest, setTimeout, serialization fails", onNest(timedFastify(), [], unserializable), "uncertain"],
   ["Nest, handlerTimeout", onNest(new FastifyAdapter(handlerTimeout)), "replay"],
   ["Nest, onSend", onNest(withOnSend(new FastifyAdapter()), [], TimeLimit), "uncertain"],
 ];
@@ -177,6 +205,8 @@ describe("a retry after a timeout", { concurrency: 6 }, () => {
       const retry = await settled(post);
       if (expected === "uncertain") {
         assert.equal(kindOf(retry), "uncertain");
+      } else if (expected === "empty") {
+        assert.deepEqual([retry.status, retry.text], [201, ""]);
       } else {
         assert.deepEqual([retry.status, retry.text], [201, JSON.stringify({ runs })]);
         assert.match(String(retry.headers["content-type"]), /^application\/json/);
