@@ -7,7 +7,6 @@ import { Readable } from "node:stream";
 import type {
   FastifyInstance,
   FastifyPluginCallback,
-  FastifyReply,
   FastifyRequest,
   preHandlerAsyncHookHandler,
   preParsingAsyncHookHandler,
@@ -18,6 +17,7 @@ import {
   CLIENT_GONE,
   replyHeaders,
   replyTimedOut,
+  sendIfDisconnected,
   sendReply,
   watchAwait,
   watchHandlerTimeout,
@@ -186,7 +186,13 @@ function wrapHandler(handler: RouteHandlerMethod, isBody: boolean): RouteHandler
       handlerFailed(request.raw, error);
       throw error;
     };
-    const returned = (value: unknown) => (isDiscarded(value, reply) ? void reply.send(value) : value);
+    const returned = (value: unknown) => {
+      if (value === undefined) {
+        return sendIfDisconnected(reply);
+      }
+      // Fastify may discard a result that follows a timeout.
+      return reply.sent && executionOf(request.raw)?.isOverrun ? void reply.send(value) : value;
+    };
     try {
       const result = callHandler(request.raw, () => handler.call(this, request, reply));
       // A reply is also thenable, but errors sent through it are reported by onError.
@@ -197,18 +203,6 @@ function wrapHandler(handler: RouteHandlerMethod, isBody: boolean): RouteHandler
   };
   wrappers.add(wrapper);
   return wrapper;
-}
-
-/** Fastify may discard a result that follows a timeout, and sends no empty response after a disconnect. */
-function isDiscarded(result: unknown, { request, sent, raw }: FastifyReply): boolean {
-  const execution = executionOf(request.raw);
-  if (execution === undefined) {
-    return false;
-  }
-  if (result !== undefined) {
-    return sent && execution.isOverrun;
-  }
-  return !sent && !raw.headersSent && (request.raw.aborted || !request.socket || request.socket.destroyed);
 }
 
 function toArray<T>(hooks: T | T[] | null | undefined): T[] {

@@ -13,6 +13,8 @@ export const CLIENT_GONE = new StoredResponse(499);
 const PAYLOAD_HEADERS = ["content-encoding", "content-length", "content-type", "transfer-encoding"];
 /** Replies whose `send` is wrapped, and where it is diverted after a timeout. */
 const lateResponses = new WeakMap<FastifyReply, LateResponse | undefined>();
+/** Replies whose wrapped `send` has been called. */
+const answered = new WeakSet<FastifyReply>();
 
 /**
  * Responds instead of the handler. The `onSend` hooks run, because they release what earlier hooks acquired, and may add headers. They
@@ -106,6 +108,7 @@ export function watchSend(reply: FastifyReply): void {
   const { send } = reply;
   let hasResult = false;
   reply.send = (payload) => {
+    answered.add(reply);
     const late = lateResponses.get(reply);
     if (late === undefined) {
       return send.call(reply, payload);
@@ -121,6 +124,23 @@ export function watchSend(reply: FastifyReply): void {
     Object.defineProperty(reply, "sent", { configurable: true, get: () => late.isEnded });
     return send.call(reply, payload);
   };
+}
+
+/** Ends the claim of an async handler that returned no value, to which Fastify responds only if the client is connected. */
+export function sendIfDisconnected(reply: FastifyReply): void {
+  const { raw, socket } = reply.request;
+  const execution = executionOf(raw);
+  const isConnected = !raw.aborted && socket && !socket.destroyed;
+  if (execution === undefined || isConnected || answered.has(reply) || reply.sent || reply.raw.headersSent) {
+    return;
+  }
+  if (reply.statusCode === 200) {
+    // The handler may have seen the disconnect and given up. As after a timeout, the key becomes uncertain.
+    execution.timedOut();
+    execution.onAbort(false);
+  } else {
+    reply.send();
+  }
 }
 
 /**

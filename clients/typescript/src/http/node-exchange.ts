@@ -44,7 +44,15 @@ interface ActiveRequest {
   readonly execution: OuterExecution &
     Pick<
       Execution<never>,
-      "failed" | "failedLate" | "trackHandler" | "handlerEnded" | "expectEntry" | "enter" | "isOverrun" | "onAbort"
+      | "failed"
+      | "failedLate"
+      | "trackHandler"
+      | "handlerEnded"
+      | "expectEntry"
+      | "enter"
+      | "isOverrun"
+      | "onAbort"
+      | "timedOut"
     >;
   readonly capture: ResponseCapture;
   readonly watch: TimeoutWatch;

@@ -14,14 +14,15 @@ export class TimeoutWatch {
     if (req.timedout && req.listenerCount("timeout") > 0) {
       onTimeout();
     }
-    for (const message of [req, res] as NodeJS.EventEmitter[]) {
+    // In HTTP/2, `res.setTimeout` adds its listener to the stream.
+    for (const message of [req, Reflect.get(res, "stream") ?? res] as NodeJS.EventEmitter[]) {
       const { emit } = message;
       message.emit = (event, ...args) => {
         if (event !== "timeout" || message.listenerCount(event) === 0) {
           return emit.call(message, event, ...args);
         }
         onTimeout();
-        this.idleEvents += message === res ? 1 : 0;
+        this.idleEvents += message === req ? 0 : 1;
         // Middleware that awaits the event resumes in the handler's context.
         this.#isFiring = true;
         setImmediate(() => {

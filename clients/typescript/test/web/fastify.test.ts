@@ -426,30 +426,64 @@ async function overHttp1(t: TestContext, app: FastifyInstance) {
   return { begin: (path: string, key: string, body: string) => post.begin(sending(path, key, body)), ask };
 }
 
-for (const isHttp2 of [false, true]) {
-  describe(`stores after a disconnect over ${isHttp2 ? "HTTP/2" : "HTTP/1.1"}`, () => {
+for (const [version, over] of [
+  ["HTTP/1.1", overHttp1],
+  ["HTTP/2", overHttp2],
+] as const) {
+  const protectedApp = async (options = {}): Promise<FastifyInstance> => {
+    const app = Fastify({ http2: version === "HTTP/2", ...options } as object);
+    await app.register(idempotency, defaults());
+    return app;
+  };
+  /** Calls the handler once its client has gone. Returns a function that sends the same request to a path. */
+  const disconnect = async (t: TestContext, handler: RouteHandlerMethod) => {
+    // With `handlerTimeout`, Fastify discards a result that follows the response's "finish" event.
+    const [app, started, key] = [await protectedApp({ handlerTimeout: 60_000 }), gate(), randomUUID()];
+    app.post("/bare", { config: { idempotency: false } }, handler);
+    app.post("/", async (request, reply) => {
+      started.open();
+      // In HTTP/2, the socket stands for the stream.
+      await new Promise((resolve) => request.raw.socket.once("close", resolve));
+      return handler.call(app, request, reply);
+    });
+    const { begin, ask } = await over(t, app);
+    const first = begin("/", key, "{}");
+    await started.opened;
+    first.destroy();
+    return (path = "/") => ask(path, key, "{}");
+  };
+  const settled = (ask: () => Promise<unknown[]>) =>
+    eventually("the claim ends", () => ask().then((answer) => !String(answer[2]).includes("in-flight") && answer));
+
+  describe(`after a disconnect over ${version}`, { timeout: 120_000 }, () => {
     for (const [way, handler] of Object.entries(ways)) {
-      test(way, { timeout: 20_000 }, async (t) => {
-        // With `handlerTimeout`, Fastify discards a result that follows the response's "finish" event.
-        const app = Fastify({ http2: isHttp2, handlerTimeout: 60_000 } as object);
-        const [started, closed, key] = [gate(), gate(), randomUUID()];
-        await app.register(idempotency, defaults());
-        app.post("/bare", { config: { idempotency: false } }, handler);
-        app.post("/", async (request, reply) => {
-          started.open();
-          reply.raw.once("close", closed.open);
-          // In HTTP/2, the socket stands for the stream.
-          await new Promise((resolve) => request.raw.socket.once("close", resolve));
-          return handler.call(app, request, reply);
-        });
-        const { begin, ask } = await (isHttp2 ? overHttp2 : overHttp1)(t, app);
-        const first = begin("/", key, "{}");
-        await started.opened;
-        first.destroy();
-        await closed.opened;
-        const [status, , text] = await ask("/bare", key, "{}");
-        assert.deepEqual(await ask("/", key, "{}"), [status, "true", text]);
+      test(`stores ${way}`, async (t) => {
+        const ask = await disconnect(t, handler);
+        const [status, , text] = await ask("/bare");
+        assert.deepEqual(await settled(ask), [status, "true", text]);
       });
     }
+
+    test("stores a stream whose reply is not returned", async (t) => {
+      const ask = await disconnect(t, async (_request, reply) => void reply.code(201).send(Readable.from(["made"])));
+      assert.deepEqual(await settled(ask), [201, "true", "made"]);
+    });
+
+    test("a handler that may have given up is uncertain", async (t) => {
+      const [status, , text] = await settled(await disconnect(t, async () => {}));
+      assert.equal(status, 409);
+      assert.match(String(text), /uncertain/);
+    });
+  });
+
+  test(`stores a callback's result after reply.raw.setTimeout over ${version}`, async (t) => {
+    const [app, paid, key] = [await protectedApp(), gate(), randomUUID()];
+    app.addHook("onRequest", async (_request, reply) => void reply.raw.setTimeout(3000, () => reply.code(503).send()));
+    app.post("/", (_request, reply) => void paid.opened.then(() => reply.code(201).send("made")));
+    const { ask } = await over(t, app);
+    const statuses = [(await ask("/", key, "{}"))[0], (await ask("/", key, "{}"))[0]];
+    paid.open();
+    assert.deepEqual(statuses, [503, 409]);
+    assert.deepEqual(await settled(() => ask("/", key, "{}")), [201, "true", "made"]);
   });
 }
