@@ -20,7 +20,7 @@ const (
 	ownPipeline    = "own-pipeline"    // a stream for one call; an ending applies to the stream
 	http1          = "http1"
 	http2          = "http2"
-	keepAlive      = "keep-alive"
+	keepAlive      = history.KeepAlive
 )
 
 // Endings by the client. Those by the server, drain and rotation, are faults.

@@ -61,7 +61,7 @@ func (m model) step(s state, op Operation) (next []state) {
 	switch {
 	case m.FencingOnly && op.Granted():
 		return state{fence: op.Fence}.onlyIf(op.Fence > s.fence)
-	case m.FencingOnly, op.Action == Close, m.SpuriousHeld && op.Outcome == Held:
+	case m.FencingOnly, op.Action == Close, m.SpuriousHeld && op.Outcome == Held, m.isUnconfirmedLoss(op):
 		return s.onlyIf(op.Return >= s.now)
 	case op.Outcome == Unknown && op.ByOperator():
 		op.Outcome = OK
@@ -76,6 +76,14 @@ func (m model) step(s state, op Operation) (next []state) {
 		next = m.stepClaim(s, op)
 	}
 	return slices.DeleteFunc(next, func(s state) bool { return op.Return < s.now })
+}
+
+// isUnconfirmedLoss reports whether op may be the notification of an operator's failed request. A notification does not
+// wait for replicas, so a failover can undo the request after the holder has stopped.
+func (m model) isUnconfirmedLoss(op Operation) bool {
+	return op.Transport == KeepAlive && op.Outcome == Lost && slices.ContainsFunc(m.operations, func(o Operation) bool {
+		return o.ByOperator() && o.Outcome == Unknown && o.Token == op.Token && o.Call <= op.Return
+	})
 }
 
 // grant adds the holder of a successful Acquire.

@@ -28,6 +28,8 @@ func TestModel(t *testing.T) {
 	third, shortB, done := grant("c", 3, time.Hour), grant("b", 2, time.Second), byA(Complete, OK)
 	inexact, uncounted := Rules{InexactForce: true}, byA(Force, Refused)
 	forced := func(action Action) Operation { op := byA(action, Lost); op.Other = Forced; return op }
+	notified, failedForce := forced(Renew), slow(byA(Force, Unknown))
+	notified.Transport = KeepAlive
 	for _, c := range []struct {
 		name       string
 		key        Key
@@ -98,6 +100,11 @@ func TestModel(t *testing.T) {
 		{"uncounted with another reason", lock, illegal, inexact, ops{a, slow(byA(Release, Lost)), uncounted}},
 		{"uncounted holder renews", lock, illegal, inexact, ops{a, slow(forced(Release)), uncounted, byA(Renew, OK)}},
 		{"uncounted force ends a later grant", lock, illegal, inexact, ops{shortA, b, slow(forced(Release)), uncounted, third}},
+		{"notified force undone", lock, legal, Rules{}, ops{a, failedForce, notified, refusal(Held, "a")}},
+		{"notified resolution undone", marked, legal, Rules{}, ops{shortA, slow(byA(Forget, Unknown)), notified, refusal(Uncertain, "a")}},
+		{"answered force undone", lock, illegal, Rules{}, ops{a, failedForce, forced(Renew), refusal(Held, "a")}},
+		{"confirmed force undone", lock, illegal, Rules{}, ops{a, byA(Force, OK), notified, refusal(Held, "a")}},
+		{"notified before the force", lock, illegal, Rules{}, ops{a, notified, failedForce}},
 		{"forced holder renews", lock, illegal, inexact, ops{a, byA(Force, OK), byA(Renew, OK)}},
 		{"forced release refused", lock, illegal, Rules{}, ops{a, byA(Force, Refused)}},
 		{"failed force applies late", lock, legal, Rules{}, ops{a, byA(Force, Unknown), byA(Renew, OK), b}},

@@ -51,6 +51,9 @@ const (
 // Forced is the reason for Lost after a forced release.
 const Forced = "LOSS_REASON_FORCED"
 
+// KeepAlive is the transport of a streamed renewal.
+const KeepAlive = "keep-alive"
+
 // Operation is a request together with its retries, which continue until one has an outcome. Times are monotonic
 // and relative to the start of the history.
 type Operation struct {
@@ -61,7 +64,7 @@ type Operation struct {
 	Lease, Wait time.Duration
 	Shared      bool
 	EndOnClose  bool
-	// The model ignores how a request was sent, and how the client ended its first attempt.
+	// How a request was sent, and how the client ended its first attempt. The model distinguishes only KeepAlive.
 	Transport, Ending string
 
 	Call, Return time.Duration // the start of the first attempt and the end of the last
