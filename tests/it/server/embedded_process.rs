@@ -91,7 +91,8 @@ async fn memory_limit_refuses_only_new_work() {
         Vec::from(["a", "b", "c", "d"].map(String::from)),
         vec![b'x'; 100_000],
     );
-    let mut program = start(Some("4MiB")).await;
+    // An empty Redis 8 uses over 5 MiB once the scripts are loaded.
+    let mut program = start(Some("8MiB")).await;
     let client = program.coordination().await;
     for key in &keys {
         client.call(claim(key, "a")).await.claimed();
